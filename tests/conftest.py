@@ -12,10 +12,21 @@ import pytest
 
 from tests import mariadb, pgbouncer, postgres, rabbit
 from tests.database import Database, DatabaseServer, sqlite_database
+from tests.django_projects import collection
 from tests.project import Project
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(collection)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Marks the tests that drive a browser, which are the only ones that ``.ci/run`` may run a second time."""
+    if "chromium_installed" in getattr(item, "fixturenames", ()):
+        item.add_marker("browser")
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,11 +1,9 @@
-"""The project in ``project`` is Django's: pytest runs in it as its own developers would run it, not from here."""
+"""Fixtures for the tests that run the commands of the Django project in ``project``."""
 
 from pathlib import Path
 
 import pytest
 from tests.django.test_project import Site
-
-collect_ignore = ["project"]
 
 
 @pytest.fixture(scope="session")

@@ -7,15 +7,6 @@ from tests.django.test_inbox import Shop, migrated_ledger, on, shop, unmigrated
 __all__ = ["migrated_ledger", "shop", "unmigrated"]
 
 
-@on("sqlite", "mariadb", slow="postgres")
-def test_flows_on_this_database(unmigrated: Shop) -> None:
-    ended = unmigrated.python(
-        *("-m", "pytest", "-o", "addopts=-q -p no:cacheprovider -p no:asyncio", "ledger/check_flows.py"),
-        env={"PROJECT_DATABASES": json.dumps({"default": unmigrated.database.django})},
-    )
-    assert ended.returncode == 0, ended.stdout
-
-
 @on("sqlite", slow="postgres mariadb")
 def test_a_killed_flow_has_each_effect_once(shop: Shop) -> None:
     order = [{"number": 1, "do": "die after the commit"}, {"number": 2}, {"number": 3, "do": "fail"}]

@@ -146,36 +146,6 @@ def shop(unmigrated: Shop, migrated_ledger: Path) -> Shop:
     return unmigrated
 
 
-SHARED = "collation or concurrent or savepoint or at_once or share"
-"""The checks of what databases do differently: how they compare ids, and what happens to two at once."""
-
-
-@pytest.mark.parametrize(
-    ("database", "which"),
-    [
-        ("sqlite", ""),
-        pytest.param("postgres", SHARED, marks=pytest.mark.postgres),
-        pytest.param("postgres", "", marks=[pytest.mark.postgres, pytest.mark.slow]),
-        pytest.param("mariadb", "", marks=[pytest.mark.mariadb, pytest.mark.slow]),
-    ],
-    indirect=["database"],
-)
-def test_the_inbox_on_this_database(unmigrated: Shop, which: str) -> None:
-    """The project's own checks of it, with both aliases on the server. Their databases are made by pytest."""
-    django = unmigrated.database.django
-    other = json.dumps({"default": django, "other": _beside(django)})
-    ended = unmigrated.python(
-        *("-m", "pytest", "-o", "addopts=-q -p no:cacheprovider -p no:asyncio", "ledger/check_inbox.py", "-k", which),
-        env={"PROJECT_DATABASES": other},
-    )
-    assert ended.returncode == 0, ended.stdout
-
-
-def _beside(django: dict[str, Any]) -> dict[str, Any]:
-    """Another database there, of which only the test's copy is made."""
-    return django | {"NAME": f"{django['NAME']}_other", "TEST": {"NAME": f"{django['NAME']}_other_test"}}
-
-
 @on("sqlite", slow="postgres mariadb")
 def test_whatever_happens_to_an_event(shop: Shop) -> None:
     shop.migrate("other")

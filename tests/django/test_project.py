@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
+from tests.django_projects.projects import GUESTS, pytest_options
 from tests.rabbit import free_ports
 from tests.waiting import PATIENCE, eventually
 
@@ -88,15 +89,9 @@ def migrated(site: Site, migrated_file: Path) -> Site:
     return site
 
 
-@pytest.mark.slow
-def test_its_tests_by_pytest(site: Site) -> None:
-    ended = site.python("-m", "pytest", "-o", "addopts=-q -p no:cacheprovider -p no:asyncio")
-    assert ended.returncode == 0, ended.stdout
-
-
 def test_a_test_that_runs_alone_finds_workers_in_a_package(site: Site) -> None:
     which = "checks/check_fixture.py::test_the_transaction_counts_as_committed"
-    ended = site.python("-m", "pytest", "-o", "addopts=-q -p no:cacheprovider -p no:asyncio", which)
+    ended = site.python("-m", "pytest", *pytest_options(GUESTS), which)
     assert ended.returncode == 0, ended.stdout
 
 

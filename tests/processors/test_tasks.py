@@ -8,10 +8,11 @@ import pytest
 
 from postroom.brokers.connect import connect
 from tests import forked
+from tests.django_projects.projects import PROCESSORS, environment
 from tests.project import eventually
 from tests.waiting import PATIENCE
 
-from .checks import PROJECT, environment
+PROJECT = PROCESSORS.folder
 
 ENQUEUE = """
 import django; django.setup()

@@ -27,7 +27,7 @@ Entry = import_module("ledger.models").Entry
 Deposit = import_module("ledger.queues").Deposit
 book = import_module("ledger.workers").book
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.databases("sqlite", "postgres", "mariadb")]
 
 
 @pytest.fixture(autouse=True, params=["in the broker", "in Django's database"])

@@ -44,7 +44,10 @@ PASSED = (
     "/executor/consume.py",
 )
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.databases("sqlite", "postgres", "mariadb"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -21,6 +21,8 @@ from postroom.processors.errors import collect
 from postroom.processors.errors.models import ErrorSample, SourceMap
 from postroom.processors.errors.queues import Report
 
+pytestmark = pytest.mark.browser
+
 KEY = "3f0c9d1e7a"
 FAILED = "  return order.product.price; // a comment"
 PRICES = f"export function price(order) {{\n{FAILED}\n}}\n"

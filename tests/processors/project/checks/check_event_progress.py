@@ -106,7 +106,7 @@ def test_mistakes(db: None, client: Client, settings: Any) -> None:
         Client().get("/page/", {"event": "7"})
 
 
-@pytest.mark.skipif(shutil.which("chromium-headless-shell") is None, reason="Chromium is not installed")
+@pytest.mark.browser
 def test_the_page_follows_the_event(live_server: Any, postroom: Any) -> None:
     event = queue_json_publish(exports, 7)
 

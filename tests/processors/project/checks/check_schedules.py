@@ -110,6 +110,7 @@ def test_a_pause_in_which_no_worker_ran_makes_up_for_nothing(postroom: Any, clie
     assert Schedule.objects.get().enabled
 
 
+@pytest.mark.databases("sqlite", "postgres", "mariadb")
 def test_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
     its = schedule(every="5s")
@@ -124,6 +125,7 @@ def test_without_use_tz(postroom: Any, client: Client, settings: Any) -> None:
     assert date_format(its.next, "TIME_FORMAT") in page.content.decode()
 
 
+@pytest.mark.databases("sqlite", "postgres", "mariadb")
 def test_without_use_tz_both_hours_count_when_clocks_go_back(settings: Any) -> None:
     settings.USE_TZ, settings.TIME_ZONE = False, "Europe/Berlin"
     schedule()

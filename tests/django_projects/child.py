@@ -1,0 +1,76 @@
+"""The pytest process of one Django project. It collects the project's tests, and runs those that its parent names.
+
+Its standard input is a socket to the parent, with one JSON value on each line. Its arguments are pytest's.
+"""
+
+import json
+import os
+import socket
+import sys
+
+import pytest
+
+
+class Child:
+    """A plugin that replaces pytest's loop over the tests."""
+
+    def __init__(self, parent: socket.socket) -> None:
+        self._parent = parent
+        self._errors: dict[str, str] = {}
+        self._reports: list[pytest.TestReport] = []
+
+    def pytest_configure(self, config: pytest.Config) -> None:
+        for marker in ("slow", "browser", "databases"):  # the parent acts on them; pyproject.toml describes them
+            config.addinivalue_line("markers", marker)
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.failed:
+            self._errors[report.nodeid] = report.longreprtext
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._reports.append(report)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session: pytest.Session) -> bool:
+        items = {item.nodeid: item for item in session.items}
+        self._send({"tests": [_describe(item) for item in session.items], "errors": self._errors})
+        for line in self._parent.makefile():
+            test, following = json.loads(line)
+            session.config.hook.pytest_runtest_protocol(item=items[test], nextitem=items.get(following))
+            self._send(_outcome(self._reports))
+            self._reports.clear()
+        return True
+
+    def _send(self, value: object) -> None:
+        self._parent.sendall(json.dumps(value).encode() + b"\n")
+
+
+def _describe(item: pytest.Item) -> dict[str, object]:
+    databases = item.get_closest_marker("databases")
+    return {
+        "id": item.nodeid,
+        "line": item.location[1],
+        "databases": databases.args if databases else None,
+        "marks": [name for name in ("slow", "browser") if item.get_closest_marker(name)],
+    }
+
+
+def _outcome(reports: list[pytest.TestReport]) -> dict[str, object]:
+    """Sums up the reports of a test's setup, call, subtests and teardown."""
+    skipped = [each for each in reports if each.skipped]
+    return {
+        "failures": [each.longreprtext for each in reports if each.failed],
+        "skipped": _reason(skipped[0]) if skipped else None,
+        "output": reports[-1].sections,
+    }
+
+
+def _reason(report: pytest.TestReport) -> str:
+    if isinstance(report.longrepr, tuple):
+        return report.longrepr[2].removeprefix("Skipped: ")
+    return f"expected to fail: {report.wasxfail}"
+
+
+if __name__ == "__main__":
+    connection = socket.socket(fileno=os.dup(0))  # pytest replaces standard input
+    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection)]))

@@ -1,0 +1,137 @@
+"""The Django projects that have tests of their own, and the child process in which these tests run."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import uuid
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from tests.database import DatabaseServer
+from tests.waiting import PATIENCE
+
+ROOT = Path(__file__).resolve().parents[2]
+CHILD = Path(__file__).with_name("child.py")
+
+TIMEOUT = 240
+"""For one test. It is below the limit in pyproject.toml, so that the child can report where the test hangs."""
+
+
+class DjangoProject(Struct, frozen=True):
+    folder: Path
+    settings: str
+    tests: str  # the subfolder with its tests
+    files: str = "check_*.py"
+    apps: str = ""  # installed in addition, through PROJECT_APPS
+
+
+GUESTS = DjangoProject(ROOT / "tests/django/project", "conf.settings", "checks")
+LEDGER = DjangoProject(ROOT / "tests/django/project", "conf.settings", "ledger", apps="ledger")
+PROCESSORS = DjangoProject(ROOT / "tests/processors/project", "site_.settings", "checks")
+CHAT = DjangoProject(ROOT / "examples/chat", "chat.settings", "tests", files="test_*.py")
+PROJECTS = [GUESTS, LEDGER, PROCESSORS, CHAT]
+
+
+class ChildDied(Exception):
+    pass
+
+
+class ChildProcess:
+    """The parent's end of ``child.py``."""
+
+    def __init__(self, connection: socket.socket, output: Path) -> None:
+        self._connection = connection
+        self._answers = connection.makefile()
+        self._output = output
+        self.collected = self._receive()
+
+    def run(self, test: str, following: str | None) -> dict[str, Any]:
+        """Runs a test, and keeps the fixtures that it shares with the following one."""
+        self._connection.sendall(json.dumps([test, following]).encode() + b"\n")
+        return self._receive()
+
+    def _receive(self) -> dict[str, Any]:
+        with contextlib.suppress(ConnectionError):
+            if line := self._answers.readline():
+                return json.loads(line)
+        raise ChildDied(f"The project's pytest process has ended. Its output:\n{self._output.read_text()}")
+
+
+@cache
+def collect(project: DjangoProject) -> dict[str, Any]:
+    """Returns the project's tests, and the errors of files that could not be imported."""
+    with started(project) as child:
+        return child.collected
+
+
+@contextlib.contextmanager
+def started(project: DjangoProject, server: DatabaseServer | None = None) -> Iterator[ChildProcess]:
+    """Starts pytest in the project, with empty databases on this server or else on SQLite."""
+    with contextlib.ExitStack() as stack:
+        data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="postroom-checks-")))
+        env = environment(PROJECT_DATA=str(data), PROJECT_APPS=project.apps, CHAT_DIR=str(data))
+        if server is not None:
+            databases = {alias: stack.enter_context(_database(server)) for alias in ("default", "other")}
+            env["PROJECT_DATABASES"] = json.dumps(databases)
+        ours, theirs = socket.socketpair()
+        stack.enter_context(ours)
+        with theirs, (data / "output").open("w") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-P", CHILD, *_options(project), f"--basetemp={data}/tmp"],
+                cwd=project.folder,
+                env=env | {"PYTHONPATH": _python_path(project)},
+                stdin=theirs,
+                stdout=output,
+                stderr=output,
+            )
+        try:
+            yield ChildProcess(ours, data / "output")
+            ours.shutdown(socket.SHUT_WR)
+            process.wait(PATIENCE)
+        finally:
+            process.kill()
+            process.wait()
+
+
+def environment(**more: str) -> dict[str, str]:
+    """Returns this process's environment without the variables that would configure a project."""
+    foreign = ("CHAT_", "DJANGO_", "POSTROOM_", "PROJECT_", "PYTEST_")
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(foreign) or name == "POSTROOM_TEST_DRIVERS"
+    } | more
+
+
+def pytest_options(project: DjangoProject) -> list[str]:
+    """Returns the options for a pytest that runs in the project's folder and must not read our configuration."""
+    return [
+        *("-q", "-c", os.devnull, "--rootdir=.", "--confcutdir=.", "-p", "no:cacheprovider", "--strict-markers"),
+        *(f"--ds={project.settings}", "-o", f"python_files={project.files}"),
+    ]
+
+
+def _options(project: DjangoProject) -> list[str]:
+    return [*pytest_options(project), f"--timeout={TIMEOUT}", project.tests]
+
+
+def _python_path(project: DjangoProject) -> str:
+    """Our test helpers are importable, except in a project that has its own folder called ``tests``."""
+    return str(project.folder) if project.tests == "tests" else f"{project.folder}{os.pathsep}{ROOT}"
+
+
+@contextlib.contextmanager
+def _database(server: DatabaseServer) -> Iterator[dict[str, Any]]:
+    name = f"t{uuid.uuid4().hex}"
+    try:
+        yield server.create(name).django
+    finally:
+        server.drop(name)
