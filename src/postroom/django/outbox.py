@@ -101,7 +101,8 @@ def open_transactions() -> int:
 
 
 def _in_transaction(connection: Any) -> bool:
-    return connection.in_atomic_block or (connection.connection is not None and not connection.get_autocommit())
+    # Not get_autocommit(), which counts as access to the database: pytest-django refuses it in tests that have none.
+    return connection.in_atomic_block or (connection.connection is not None and not connection.autocommit)
 
 
 def _is_a_tests(connection: Any) -> bool:

@@ -4,7 +4,8 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
+from pytest_django import DjangoDbBlocker
 
 from postroom import queue_json_publish
 from postroom.errors import SettingsError
@@ -28,6 +29,15 @@ def test_but_not_one_of_the_tests_own(postroom: Room) -> None:
 
 
 def test_without_a_database(postroom: Room) -> None:
+    queue_json_publish("greetings", "a@x")
+    assert postroom.published("greetings") == ["a@x"]
+
+
+def test_without_a_database_after_a_test_that_left_its_connection_open(
+    postroom: Room, django_db_setup: None, django_db_blocker: DjangoDbBlocker
+) -> None:
+    with django_db_blocker.unblock():
+        connection.ensure_connection()
     queue_json_publish("greetings", "a@x")
     assert postroom.published("greetings") == ["a@x"]
 
