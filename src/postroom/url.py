@@ -41,6 +41,12 @@ def split(url: str) -> Parts:
     return Parts(scheme, unquote(user), unquote(password), hosts, path, query)
 
 
+def without_login(url: str) -> str:
+    """The URL without its user and password, to compare where two URLs lead."""
+    scheme, _, rest = url.partition("://")
+    return f"{scheme}://{rest.rpartition('@')[2]}"
+
+
 def masked(text: str) -> str:
     """The URL with ``***`` for its password: fit for logs and screens. Takes any text, and hides too much rather than
     too little: all from the first colon of the login to the last ``@``, what stands in the place of a port, all of a

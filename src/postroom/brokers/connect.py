@@ -1,5 +1,7 @@
 """The broker that a URL names. Each kind is imported only when it is used."""
 
+from collections.abc import Callable
+
 from postroom import settings
 from postroom.errors import SettingsError, did_you_mean
 
@@ -8,9 +10,15 @@ from .base import Broker
 SCHEMES = ("sqlite", "postgresql", "amqp", "amqps", "memory")
 
 
-def connect(url: str, secrets: str | None = None, management: str | None = None) -> Broker:
+def connect(
+    url: str,
+    secrets: str | None = None,
+    management: str | None = None,
+    current_url: Callable[[], str] = lambda: settings.settings().broker,
+) -> Broker:
     """The broker for ``url``. It connects when it is first used. ``secrets``: the file with its password.
-    ``management``: the URL of RabbitMQ's management API.
+    ``management``: the URL of RabbitMQ's management API. ``current_url``: asked for a newer login when PostgreSQL
+    refuses that of ``url``.
 
     Raises SettingsError if the URL does not name a broker. A new kind of broker needs a branch here.
     """
@@ -32,7 +40,7 @@ def connect(url: str, secrets: str | None = None, management: str | None = None)
             raise SettingsError(
                 f"a broker on PostgreSQL needs psycopg: pip install 'postroom[postgresql]' ({error})"
             ) from error
-        return PostgreSQLBroker(url, secrets)
+        return PostgreSQLBroker(url, secrets, current_url)
     if scheme == "memory":
         from .memory import MemoryBroker
 

@@ -22,8 +22,9 @@ from postroom.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Sta
 from postroom.log_lines import LogStyle
 from postroom.policy.checks import Bounds
 from postroom.policy.retry import restart_delay
-from postroom.url import masked
+from postroom.url import masked, without_login
 
+from .ask_broker_url import BrokerURL
 from .burial_hooks import BurialHooks
 from .choice import Choice, chosen, in_short
 from .deliveries import Deliveries
@@ -111,13 +112,20 @@ async def _first_executor(executors: Executors, app: str) -> tuple[ExecutorProce
         failures += 1
 
 
+def _broker_of(declared: Declared) -> tuple[str, str | None]:
+    """What must not change while a consumer runs. PostgreSQL's login may, because it is fetched again."""
+    url = declared.broker
+    return without_login(url) if url.startswith("postgres") else url, declared.secrets
+
+
 class Consumer:
     """The parts of a consumer, put together when the first executor has reported what the application declares."""
 
     def __init__(
         self, options: Options, executors: Executors, stop: "Stop", first: ExecutorProcess, declared: Declared
     ) -> None:
-        self._broker = connect(declared.broker, declared.secrets)
+        current_url = BrokerURL(Start(options.app, options.flags, sys.path, False), declared.broker)
+        self._broker = connect(declared.broker, declared.secrets, current_url=current_url)
         if not self._broker.other_processes:
             raise SettingsError(
                 f"{self._broker.url} lives in one process, so nothing published elsewhere would arrive here: "
@@ -188,7 +196,7 @@ class Consumer:
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
         """Which queues of the new code this consumer serves. Raises PostroomError."""
-        if (declared.broker, declared.secrets) != (self._declared.broker, self._declared.secrets):
+        if _broker_of(declared) != _broker_of(self._declared):
             raise SettingsError("the broker's URL or its secrets file has changed: start process_queue again")
         queues = chosen(declared, self._options.queues)
         for queue in queues:

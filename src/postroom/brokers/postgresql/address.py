@@ -1,5 +1,7 @@
 """The broker's URL: which server, whose login, and which schema."""
 
+import re
+from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
@@ -11,6 +13,7 @@ from postroom.errors import SettingsError, did_you_mean
 from postroom.url import checked_namespace, masked, split
 
 from .connection import Server
+from .login import Login
 from .schema import SCHEMA
 
 _DEFAULTS: Final = {
@@ -24,14 +27,17 @@ _DEFAULTS: Final = {
     "tcp_user_timeout": "25000",
 }
 
+_ROLE: Final = re.compile(r"(?:^|(?<!\\)\s)(?:-c\s*|--)role=((?:\\.|[^\s\\])+)")
+"""A role in libpq's ``options``, where a backslash escapes the next character."""
 
-def server(url: str, secrets: str | None = None) -> Server:
+
+def server(url: str, secrets: str | None = None, current_url: Callable[[], str] | None = None) -> Server:
     """``postgresql://user@host1,host2:5433/database``. What is missing comes from where ``psql`` takes it: ``PGHOST``
     and its like, ``~/.pgpass``, a service file. ``?sslmode=`` and all other options of libpq may follow
     (https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
 
-    ``?namespace=`` is the setting of this name. Of several hosts, the one is used that accepts writes. ``secrets``:
-    the file with the password. Raises SettingsError.
+    ``?namespace=`` is the setting of this name. Of several hosts, the one is used that accepts writes. ``secrets``
+    and ``current_url``: as for ``Login``. Raises SettingsError.
     """
     parts = split(url)
     if parts.scheme not in ("postgresql", "postgres"):
@@ -56,9 +62,21 @@ def server(url: str, secrets: str | None = None) -> Server:
     if "," in str(given.get("host", "")):
         given.setdefault("target_session_attrs", "primary")
     namespace = checked_namespace(dict(options).get("namespace", ""), "the broker URL")
+    role = _take_role(given)
     return Server(
         conninfo=make_conninfo(**(_DEFAULTS | given)),
         schema=f"{SCHEMA}_{namespace}" if namespace else SCHEMA,
         shown=masked(url),
-        secrets=secrets,
+        login=Login(url, secrets, current_url),
+        role=role,
     )
+
+
+def _take_role(parameters: dict[str, Any]) -> str | None:
+    """Removes ``-c role=NAME`` from the parameter ``options``, and returns the name. PgBouncer refuses a client that
+    sends ``options``, so each connection sets the role itself."""
+    roles = _ROLE.findall(parameters.get("options", ""))
+    if not roles:
+        return None
+    parameters["options"] = _ROLE.sub("", parameters["options"]).lstrip() or None
+    return re.sub(r"\\(.)", r"\1", roles[-1])

@@ -1,7 +1,7 @@
 """``PostgreSQLBroker``: publishes, and does what people and commands do with queues. ``session_thread`` consumes."""
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,9 +39,9 @@ class PostgreSQLBroker(TableBroker):
     statements = STATEMENTS
     _publisher: Publisher
 
-    def __init__(self, url: str, secrets: str | None = None) -> None:
+    def __init__(self, url: str, secrets: str | None = None, current_url: Callable[[], str] | None = None) -> None:
         super().__init__()
-        self._server = address.server(url, secrets)
+        self._server = address.server(url, secrets, current_url)
         self.url = self._server.shown
         self._link = Link(self._server)
         self._publisher = Publisher(self._server)

@@ -7,16 +7,17 @@ import time
 import weakref
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import psycopg
 from msgspec import Struct
 from psycopg.pq import TransactionStatus
 
-from postroom.brokers import secrets_file
 from postroom.threads import new_lock
 
 from . import arrays, schema
+from .login import Login
 from .round_trip import Result, RoundTrip, Statements
 
 _T = TypeVar("_T")
@@ -52,16 +53,18 @@ SELECT set_config('synchronous_commit', 'on', $1) WHERE current_setting('synchro
 """  # noqa: S608
 
 _BEGIN: Final = ("BEGIN ISOLATION LEVEL READ COMMITTED", ()), (_SET, (True,))
+_SET_ROLE: Final = "SELECT set_config('role', $1, $2)"
 
 
 class Server(Struct, frozen=True):
-    """Where the queues are. ``shown``: for messages, without a password. ``secrets``: the file with the password,
-    read for each connection, so that a new password is used."""
+    """Where the queues are. ``shown``: for messages, without a password. ``role``: the one to assume after the
+    login."""
 
     conninfo: str
     schema: str
     shown: str
-    secrets: str | None = None
+    login: Login
+    role: str | None = None
 
     def __repr__(self) -> str:
         return f"Server({self.shown})"
@@ -94,10 +97,11 @@ class Connection:
     def __init__(self, server: Server, name: str = "postroom") -> None:
         """``name``: what ``pg_stat_activity`` shows, if the URL has no ``application_name``."""
         self.server = server
-        password = server.secrets and secrets_file.password(server.secrets, "postgresql_password")
-        self._connection = _Driver.connect(
-            server.conninfo, password=password, fallback_application_name=name, autocommit=True
+        self._connection = server.login.connect(
+            partial(_Driver.connect, server.conninfo, fallback_application_name=name, autocommit=True)
         )
+        # Behind a pooler a role must end with the transaction, or other clients would inherit it.
+        self._begin = (*_BEGIN, (_SET_ROLE, (server.role, True))) if server.role else _BEGIN
         self._connection.adapters.register_dumper(arrays.Array, arrays.ArrayDumper)
         self._statements = Statements(self._connection)
         notified: list[str] = []
@@ -110,6 +114,8 @@ class Connection:
             """False behind a pooler such as PgBouncer: it gives each transaction another connection to the server."""
             if self.direct:
                 self.execute(_SET, (False,))
+                if server.role:
+                    self.execute(_SET_ROLE, (server.role, False))
             self._connection.deadline = math.inf
         except BaseException:
             self._connection.close()
@@ -152,7 +158,7 @@ class Connection:
     @contextmanager
     def round_trip(self) -> Iterator[RoundTrip]:
         """Statements that travel together."""
-        trip = RoundTrip(self._statements, self.server.schema, () if self.direct else _BEGIN)
+        trip = RoundTrip(self._statements, self.server.schema, () if self.direct else self._begin)
         try:
             yield trip
         except BaseException:

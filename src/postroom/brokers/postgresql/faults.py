@@ -71,7 +71,8 @@ def failure(error: Exception, server: "Server") -> BrokerError:
 
 def grants(server: "Server") -> str:
     """The statements that let a role use tables that another one has made."""
-    schema, user = f'"{server.schema}"', f'"{conninfo_to_dict(server.conninfo).get("user", "USER")}"'
+    role = server.role or conninfo_to_dict(server.conninfo).get("user", "USER")
+    schema, user = f'"{server.schema}"', f'"{role}"'
     rights = "GRANT SELECT, INSERT, UPDATE, DELETE ON"
     return (
         f"GRANT USAGE ON SCHEMA {schema} TO {user}; {rights} ALL TABLES IN SCHEMA {schema} TO {user};"

@@ -1,0 +1,65 @@
+"""Logging in with a password that expires, such as an IAM token or a credential from Vault."""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import psycopg
+
+from postroom.brokers import secrets_file
+from postroom.url import split, without_login
+
+_T = TypeVar("_T")
+
+
+class Login:
+    """The user and the password for new connections. Any thread may use it.
+
+    ``secrets``: the file with the password, which is read for each connection. ``current_url`` returns the broker's
+    URL as the application would give it now. It is only called after the server has refused a login, because that may
+    be slow, or create a credential."""
+
+    def __init__(self, url: str, secrets: str | None, current_url: Callable[[], str] | None) -> None:
+        self._url = url
+        self._secrets = secrets
+        self._current_url = current_url
+
+    def connect(self, connect: Callable[..., _T]) -> _T:
+        """Calls ``connect`` with ``user`` and ``password``, and once more if they were refused and there are newer
+        ones. What it raises passes through."""
+        tried = self._url
+        try:
+            return connect(**self._credentials(tried))
+        except psycopg.OperationalError as error:
+            if not _is_refusal(error) or not self._renew(tried):
+                raise
+        return connect(**self._credentials(self._url))
+
+    def _credentials(self, url: str) -> dict[str, Any]:
+        if self._secrets:
+            return {"password": secrets_file.password(self._secrets, "postgresql_password")}
+        parts = split(url)
+        # An option of the URL takes precedence over its login, and the connection string has it already.
+        options = {option.partition("=")[0] for option in parts.query.split("&")}
+        login = {"user": parts.user, "password": parts.password}
+        return {name: value for name, value in login.items() if value and name not in options}
+
+    def _renew(self, refused: str) -> bool:
+        """Returns whether there is another login than the refused one. Another thread may have fetched it."""
+        if self._url == refused and self._current_url is not None and not self._secrets:
+            try:
+                current = self._current_url()
+            except Exception as error:
+                # Only the type is quoted, because the application's own message may contain a secret.
+                raise psycopg.OperationalError(
+                    f"the password was refused, and asking the application for another raised {type(error).__name__}"
+                ) from error
+            if without_login(current) == without_login(refused):  # never send one server's password to another
+                self._url = current
+        return self._url != refused
+
+
+def _is_refusal(error: psycopg.OperationalError) -> bool:
+    """Whether the server asked for a password. With several hosts, ``pgconn`` only describes the last one."""
+    pgconn = error.pgconn
+    asked = pgconn is not None and (pgconn.used_password or pgconn.needs_password)
+    return asked or "authentication failed" in str(error)
