@@ -1,6 +1,8 @@
 """System checks: what ``manage.py check`` finds. ``docs/reference/checks.md`` has an entry for each."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,7 @@ from postroom.queues.assign import Assignment
 from postroom.queues.discovery import load_submodule
 from postroom.relay.sources import Source
 from postroom.settings import settings
+from postroom.threads import in_background
 from postroom.wire.decodable import trouble
 
 from . import manage
@@ -97,7 +100,10 @@ def _why_not_once(assignment: Assignment) -> str:
         Inbox(name, alias)
     except DeclarationError as error:
         return str(error)
-    if not router.allow_migrate_model(alias, InboxTable):
+    # A router may look at this thread's connection: django-tenants runs the checks in each tenant's schema.
+    # A worker has a new connection, and so has a new thread.
+    allowed = partial(router.allow_migrate_model, alias, InboxTable)
+    if not allowed() and not in_background(allowed).result():
         return f"queue {name!r} records in database {alias!r}, in which the routers allow no postroom_inbox"
     return ""
 
@@ -191,7 +197,25 @@ def _is_deferred(alias: str) -> bool:
 @checks.register(checks.Tags.database)
 def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Missing tables, and an outbox that nobody empties. Only ``manage.py check --database …`` runs it."""
-    return [message for alias in databases or () for message in _tables(alias)]
+    messages: list[CheckMessage] = []
+    for alias in databases or ():
+        with _left_closed(connections[alias]):
+            messages += _tables(alias)
+    return messages
+
+
+@contextmanager
+def _left_closed(connection: Any) -> Iterator[None]:
+    """Closes Django's connection pool again if this opens it. ``test --parallel`` forks after the checks, and its
+    processes would share the pool's sockets."""
+    pool = getattr(connection, "pool", None)
+    opens_pool = connection.vendor == "postgresql" and pool is not None and pool.closed
+    try:
+        yield
+    finally:
+        if opens_pool:
+            connection.close()
+            connection.close_pool()
 
 
 def _tables(alias: str) -> Iterator[CheckMessage]:
