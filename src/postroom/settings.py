@@ -25,8 +25,8 @@ LIVE = "live"
 class Settings(Struct):
     """What a process runs with. Paths are absolute; ``sources`` says where each setting came from.
 
-    ``database``: the setting ``broker`` as it was given, if it names a database of the framework's. ``for_tests``: a
-    test runner has made that database."""
+    ``database``: the setting ``broker`` as it was given, if it names a database of the framework's. ``for_tests``:
+    that database has been given another name, as a test runner does. It does not prove that tests are running."""
 
     broker: str = DEFAULT_BROKER
     database: str | None = None
@@ -189,7 +189,7 @@ def names_database(broker: str) -> bool:
 
 
 def url_of_database(broker: str) -> tuple[str, bool]:
-    """The URL of such a database, and whether a test runner has made it. Raises SettingsError."""
+    """The URL of such a database, and ``Settings.for_tests``. Raises SettingsError."""
     if framework_database is None:
         raise SettingsError(
             'the broker "database" is that of a Django project; here write postgresql://user@host/database'

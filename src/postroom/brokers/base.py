@@ -309,17 +309,36 @@ Execute = Callable[[str, Sequence[Any]], int]
 """Runs a statement, whose parameters are written ``%s``. Returns how many rows it has found or written."""
 
 
+class Place(Struct, frozen=True):
+    """Where a connection of the user's leads. If its driver does not tell, only ``pool`` is set: it is equal for
+    connections to the same place."""
+
+    host: str = ""
+    port: int = 0
+    database: str = ""
+    user: str = ""
+    pool: Hashable = None
+
+
 class Transactions(Protocol):
     """Publishes in transactions of the user's, on connections of the user's that lead to the broker's database."""
 
     def insert(
-        self, connection: Hashable, execute: Execute, queue: str, messages: Sequence[Message], delay: float
+        self, place: Place, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
-        """Inserts the messages by ``execute``, as part of the transaction that is open there. ``connection`` is equal
-        for connections to the same place.
+        """Inserts the messages by ``execute``, as part of the transaction that is open there.
 
         Returns what wakes the consumers. Call it after the commit, if you can: it returns at once. None if the
-        messages belong in the outbox: this is another database, or events of this queue wait in its outbox."""
+        messages belong in the outbox: this is another database, or its role may not write the broker's tables."""
+
+    def cancel(self, place: Place, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
+        """Has the commit of that transaction cancel the event. False if the request belongs in the outbox."""
+
+    def reaches(self, place: Place, execute: Execute) -> bool:
+        """Whether ``insert`` would write to the broker on this connection."""
+
+    def is_at(self, place: Place) -> bool:
+        """Whether the broker's URL names this place. Asks no server."""
 
 
 ResultsTable = Callable[[str, Sequence[Any], bool], Any]

@@ -4,19 +4,23 @@ Its settings give the broker's URL. While tests run, that is the URL of their da
 copies it, which PostgreSQL refuses as long as anybody else is connected.
 """
 
+import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from postroom import settings
-from postroom.brokers.base import Broker
+from postroom.brokers.base import Broker, Place, Transactions
 from postroom.brokers.connect import connect
 from postroom.errors import BrokerError, SettingsError
 from postroom.publish import publish
+from postroom.url import in_namespace
 
 _INSTEAD: Final = {
     "sqlite": 'write "sqlite:///postroom.db", which is a file of its own',
@@ -29,8 +33,13 @@ _OTHERS: Final = ("cursor_factory", "context", "prepare_threshold", "client_enco
 _names: dict[str, str] = {}
 """The name of each database when the project was loaded. A test runner changes it."""
 
-_used: dict[str, str] = {}
-"""By alias: the name of the database that is the broker."""
+_used: dict[str, tuple[str, ...]] = {}
+"""By alias: the name, host and port of the database that is the broker."""
+
+_elsewhere: dict[Place, Broker] = {}
+"""Brokers for connections of that alias that lead to other databases."""
+
+_MOST_ELSEWHERE: Final = 16
 
 
 def remember_names() -> None:
@@ -39,7 +48,8 @@ def remember_names() -> None:
 
 
 def url_of(alias: str) -> tuple[str, bool]:
-    """The broker's URL, and whether it is the database of tests. Raises SettingsError."""
+    """The broker's URL, and whether the database has another name than in the settings, as in tests. Raises
+    SettingsError."""
     alias = alias or DEFAULT_DB_ALIAS
     if alias not in connections:
         raise SettingsError(
@@ -52,12 +62,17 @@ def url_of(alias: str) -> tuple[str, bool]:
             + _INSTEAD.get(connection.vendor, _INSTEAD["mysql"])
         )
     name = str(connection.settings_dict["NAME"])
-    _used[alias] = name
+    _used[alias] = _where(alias)
+    return _url(connection, {}), name != _names.get(alias, name)
+
+
+def _where(alias: str) -> tuple[str, ...]:
+    return tuple(str(connections.settings[alias][key]) for key in ("NAME", "HOST", "PORT"))
+
+
+def _url(connection: Any, instead: Mapping[str, Any]) -> str:
+    parameters = {**connection.get_connection_params(), **instead}
     role = connection.settings_dict["OPTIONS"].get("assume_role")
-    return _url(connection.get_connection_params(), role), name != _names.get(alias, name)
-
-
-def _url(parameters: Mapping[str, Any], role: str | None) -> str:
     left = {
         name: str(int(value) if isinstance(value, bool) else value)
         for name, value in parameters.items()
@@ -81,13 +96,56 @@ def _url(parameters: Mapping[str, Any], role: str | None) -> str:
 
 def when_connected(connection: Any, **kwargs: Any) -> None:
     """Django has opened a connection, the first one after a test runner has given the alias another database."""
-    name = str(connection.settings_dict["NAME"])
     if connection.alias == NO_DB_ALIAS:
+        _close_elsewhere()
         if _used:
             publish.disconnect()  # with this connection a database is made, copied or deleted
-    elif _used.get(connection.alias, name) != name:
-        _used.clear()
-        settings.override()  # tells that settings have changed
+    else:
+        follow()
+
+
+def follow() -> None:
+    """Moves the broker if its alias has been given another database, by a test runner or for a tenant."""
+    for its_alias, where in list(_used.items()):
+        if _where(its_alias) != where:
+            _used.clear()
+            settings.override()  # tells that settings have changed
+
+
+def transactions_for(its_alias: str, place: Place) -> Transactions | None:
+    """What publishes in a transaction on this connection. A connection of the broker's alias always publishes to the
+    database that it leads to, also if a thread has settings of its own, or they have changed since it was opened."""
+    transactions = publish.transactions()
+    if transactions is None or its_alias != _alias_for(settings.changes) or transactions.is_at(place):
+        return transactions
+    broker = _elsewhere.get(place)
+    if broker is None:
+        if len(_elsewhere) >= _MOST_ELSEWHERE:
+            _close_elsewhere()
+        broker = _elsewhere.setdefault(place, _broker_at(its_alias, place))
+    return broker.transactions
+
+
+def _broker_at(its_alias: str, place: Place) -> Broker:
+    namespace = settings.settings().namespace or ""
+
+    def url() -> str:
+        there = {"host": place.host, "port": place.port, "dbname": place.database}
+        return in_namespace(_url(connections[its_alias], there), namespace)
+
+    return connect(url(), current_url=url)
+
+
+def _close_elsewhere() -> None:
+    for place in list(_elsewhere):
+        if (broker := _elsewhere.pop(place, None)) is not None:
+            broker.close()
+
+
+@lru_cache(1)
+def _alias_for(changes: int) -> str | None:
+    """``alias``, as long as the settings stay the same. Reading them is too slow for every publish."""
+    return alias()
 
 
 def alias() -> str | None:
@@ -107,12 +165,23 @@ def make_tables(using: str, **kwargs: Any) -> None:
     broker = connect(settings.settings().broker)
     try:
         queues = broker.queues()  # the first use makes them
-        if settings.settings().for_tests:
+        if _is_test_database(using):
             _empty(broker, queues)
     except BrokerError as error:
         raise CommandError(str(error)) from error
     finally:
         broker.close()
+
+
+def _is_test_database(using: str) -> bool:
+    """Whether a test runner is running, and has made this database or cloned it. Another name alone proves nothing:
+    scripts for tenants change it too."""
+    database = connections[using].settings_dict
+    name, configured = str(database["NAME"]), _names.get(using)
+    if not publish.in_a_test() or configured is None or name == configured:
+        return False
+    for_tests = database["TEST"]["NAME"] or TEST_DATABASE_PREFIX + configured
+    return re.fullmatch(rf"{re.escape(for_tests)}(_\d+)?", name) is not None
 
 
 def _empty(broker: Broker, queues: list[str]) -> None:

@@ -30,6 +30,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.outbox.dialect import NOW, Dialect, code_of
+from postroom.outbox.row_count import row_count
 from postroom.queues.signals import Retry
 
 from .inbox_cleanup import InboxCleanup
@@ -190,7 +191,7 @@ class Inbox:
             else:
                 values = [value for each in rows for value in (self._queue, each, run)]
                 cursor.execute(_MYSQL + ", ".join([_ROW] * len(rows)), values)
-            if cursor.rowcount < len(rows):
+            if row_count(cursor) < len(rows):
                 keys = self._unfinished(cursor, run, keys)
         return sorted(places[each] for each in keys)
 
@@ -207,7 +208,7 @@ class Inbox:
                 "UPDATE postroom_inbox SET run = %s WHERE queue = %s AND event_id = %s AND run = %s",
                 (run, self._queue, event, before),
             )
-            if cursor.rowcount:  # otherwise a concurrent duplicate was faster
+            if row_count(cursor):  # otherwise a concurrent duplicate was faster
                 taken.append(event)
         if taken:
             log.warning(
@@ -226,9 +227,9 @@ class Inbox:
         with database.cursor() as cursor:
             try:
                 cursor.execute("DELETE FROM postroom_inbox WHERE queue = %s AND event_id = %s", (self._queue, run))
+                return bool(row_count(cursor))
             except InternalError:  # PostgreSQL refuses every statement after an error
                 return False
-            return bool(cursor.rowcount)
 
     def _warn_if_long(self, seconds: float) -> None:
         now = time.monotonic()

@@ -11,11 +11,13 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
+from postroom.brokers.base import Place
 from postroom.brokers.mounts import trouble
 from postroom.errors import BrokerError, NotPublished, OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
 from postroom.outbox.dialect import Dialect
-from postroom.outbox.rows import Transaction, insert, insert_cancellation
+from postroom.outbox.row_count import row_count
+from postroom.outbox.rows import Transaction, insert, insert_cancellation, place_of
 from postroom.publish.publish import broker, publish_now, transactions
 from postroom.queues.middleware import surrounded
 from postroom.relay import background_relay
@@ -25,6 +27,7 @@ from postroom.settings import publish_timeout
 from postroom.wire.message import Message
 
 from . import database_broker
+from .read_only import is_read_only
 
 VENDORS = ("postgresql", "mysql", "sqlite")
 
@@ -49,8 +52,9 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
     Without a transaction, it publishes at once, after the events that were committed for the queue before.
 
     If transactions are open on several databases, it uses that of ``using``, else that of ``default``, else the
-    first. Raises OutboxError if the database has no outbox.
+    first. One that cannot write does not count. Raises OutboxError if the database has no outbox.
     """
+    database_broker.follow()
     alias = _alias_in_transaction(using)
     if alias is None:
         began = time.monotonic()
@@ -66,12 +70,14 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
 
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
-    """As ``Broker.cancel``. In a transaction, the outbox cancels it after the commit, and this returns None."""
+    """As ``Broker.cancel``. In a transaction, the commit cancels it, and this returns None."""
+    database_broker.follow()
     alias = _alias_in_transaction(None)
     if alias is not None:
         with _transaction(alias, queue) as transaction:
-            insert_cancellation(transaction, queue, event_id, running)
-        _in_outbox(alias, queue)
+            in_outbox = insert_cancellation(transaction, queue, event_id, running)
+        if in_outbox:
+            _in_outbox(alias, queue)
         return None
     if not _all_published(queue):
         raise BrokerError(
@@ -87,12 +93,15 @@ def _alias_in_transaction(using: str | None) -> str | None:
         raise PostroomError(f"using={using!r} names no database of DATABASES; there are {', '.join(connections)}")
     in_transaction = [each for each in connections.all(initialized_only=True) if _in_transaction(each)]
     if using is not None:
-        return using if any(each.alias == using for each in in_transaction) else None
+        in_transaction = [each for each in in_transaction if each.alias == using]
     # Django's TestCase opens a transaction on each database. Transactions of the tested code come first.
-    aliases = [each.alias for each in [each for each in in_transaction if not _is_a_tests(each)] or in_transaction]
-    if DEFAULT_DB_ALIAS in aliases:
-        return DEFAULT_DB_ALIAS
-    return aliases[0] if aliases else None
+    in_transaction.sort(key=lambda each: (_is_a_tests(each), each.alias != DEFAULT_DB_ALIAS))
+    return next((each.alias for each in in_transaction if _may_write(each)), None)
+
+
+def _may_write(connection: Any) -> bool:
+    """The default database is not asked, which saves most publishes a query. If it is read-only, they raise."""
+    return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_one(connection.alias))
 
 
 def open_transactions() -> int:
@@ -136,9 +145,13 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
 
             def execute(statement: str, values: Sequence[Any]) -> int:
                 cursor.execute(statement, values)
-                return int(cursor.rowcount)
+                return row_count(cursor)
 
-            yield Transaction(alias, dialect, execute, transactions)
+            place = Place()
+            if connection.vendor == "postgresql":
+                place = place_of(connection.connection)
+                _publish_leftovers(alias, place)
+            yield Transaction(place, dialect, execute, partial(database_broker.transactions_for, alias, place))
     except DatabaseError as error:
         if not _may_have_one(alias):
             raise OutboxError(
@@ -151,6 +164,28 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
                 f"`manage.py migrate --database {alias}` makes it"
             ) from error
         raise
+
+
+@cache  # once for each database
+def _publish_leftovers(alias: str, place: Place) -> None:
+    """The outbox of the broker's database may have events from an earlier broker or an earlier version. New events
+    bypass the outbox, so these are published first. If that takes too long, it goes on in the background."""
+    its = transactions()
+    if its is None or not its.is_at(place):
+        return
+    connection = connections[alias]
+    with connection.cursor() as wrapper, connection.wrap_database_errors:
+        cursor = wrapper.cursor  # the driver's, so that assertNumQueries does not count these
+        cursor.execute("SELECT has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT')")
+        if not cursor.fetchone()[0]:
+            return
+        cursor.execute("SELECT DISTINCT queue FROM postroom_outbox")
+        queues = [queue for (queue,) in cursor.fetchall()]
+    until = time.monotonic() + publish_timeout()
+    for queue in queues:
+        background_relay.of_process.put(alias, queue)
+    for queue in queues:
+        background_relay.of_process.settle(queue, until - time.monotonic())
 
 
 def _in_outbox(alias: str, queue: str) -> None:

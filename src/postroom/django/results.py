@@ -9,6 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
 from postroom.errors import BrokerError, PostroomError
 from postroom.outbox.dialect import Dialect
+from postroom.outbox.row_count import row_count
 
 TABLE = "postroom_results"
 
@@ -25,7 +26,7 @@ class DjangoResults:
         try:
             with database.cursor() as cursor:
                 cursor.execute(_for(database.vendor, statement), values)
-                return cursor.rowcount if changes else cursor.fetchall()
+                return row_count(cursor) if changes else cursor.fetchall()
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(

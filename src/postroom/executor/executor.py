@@ -108,9 +108,10 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 
 
 def see_to_unused_outbox() -> None:
-    """Has what waits in the outbox published if the broker is in the framework's database, which has no relay."""
-    if settings().database is not None:
-        from postroom.relay.background_relay import publish_unused  # the others must start fast
+    """Has what waits in the outbox published if the broker is in the same database, which needs no relay."""
+    current = settings()
+    if current.broker.startswith("postgres") and (current.outbox is not None or framework.current is not None):
+        from postroom.relay.unused_outbox import publish_unused  # the others must start fast
 
         publish_unused()
 

@@ -186,12 +186,12 @@ def _steps_of(queue: Queue[Any] | str) -> str:
     return name + STEPS_SUFFIX
 
 
-def _cancel(queue: str, flow_id: str, cancelled: bool | None) -> bool | None:
+def _cancel(queue: str, flow_id: str, cancelled: bool | None, connection: Any) -> bool | None:
     """``cancelled``: what has become of the event. A flow that waits may have none."""
     if queue + STEPS_SUFFIX not in registry.assignments():
         return cancelled
     if cancelled is None:  # it will be, with a transaction, or nobody knows
-        queue_json_publish(queue + STEPS_SUFFIX, Cancellation(flow_id), urgent=True)
+        queue_json_publish(queue + STEPS_SUFFIX, Cancellation(flow_id), urgent=True, connection=connection)
         return None
     return also_cancel(results(queue), flow_id, cancelled)
 

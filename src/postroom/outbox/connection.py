@@ -2,15 +2,16 @@
 
 import inspect
 import sys
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from postroom.brokers.base import Transactions
+from postroom.brokers.base import Place, Transactions
 from postroom.errors import OutboxError, PostroomError
 from postroom.wire.message import Message
 
 from .dialect import SUPPORTED, Dialect, dialect_of
-from .rows import Transaction, insert, insert_cancellation
+from .row_count import row_count
+from .rows import Transaction, insert, insert_cancellation, place_of
 
 IDLE = 0
 """The status of a connection in no transaction, as psycopg and psycopg2 tell it."""
@@ -34,20 +35,21 @@ def write(
     raises passes through."""
 
     def publish(transaction: Transaction) -> None:
-        transaction.broker = broker
         insert(transaction, queue, messages, delay)
         for wake in transaction.wakes:
             _wake_after(connection, wake)
 
-    _execute(connection, publish)
+    _execute(connection, broker, publish)
 
 
-def write_cancellation(connection: Any, queue: str, event_id: str, running: bool) -> None:
+def write_cancellation(
+    connection: Any, queue: str, event_id: str, running: bool, broker: Callable[[], Transactions | None]
+) -> None:
     """Cancels an event when the transaction commits. Otherwise as ``write``."""
-    _execute(connection, lambda transaction: insert_cancellation(transaction, queue, event_id, running))
+    _execute(connection, broker, lambda transaction: insert_cancellation(transaction, queue, event_id, running))
 
 
-def _execute(connection: Any, do: Callable[[Transaction], None]) -> None:
+def _execute(connection: Any, broker: Callable[[], Transactions | None], do: Callable[[Transaction], object]) -> None:
     module = type(connection).__module__
     if module.startswith("django."):
         raise PostroomError("connection= is for programs without Django; there, using= names the database")
@@ -57,6 +59,7 @@ def _execute(connection: Any, do: Callable[[Transaction], None]) -> None:
             "await session.run_sync(lambda session: queue_json_publish(…, connection=session))"
         )
     transaction = _of_sqlalchemy(connection) or _of_driver(connection)
+    transaction.broker = broker
     try:
         do(transaction)
     except Exception as error:
@@ -83,11 +86,11 @@ def _of_driver(connection: Any) -> Transaction:
         cursor = connection.cursor()
         try:
             cursor.execute(statement, values)
-            return int(cursor.rowcount)
+            return row_count(cursor)
         finally:
             cursor.close()
 
-    return Transaction(_place(drivers), dialect_of(drivers), execute)
+    return Transaction(place_of(drivers), dialect_of(drivers), execute)
 
 
 def _of_sqlalchemy(connection: Any) -> Transaction | None:
@@ -103,6 +106,13 @@ def _of_sqlalchemy(connection: Any) -> Transaction | None:
     if vendor is None:
         raise PostroomError(f"no outbox is known for {connection.dialect.name}: {SUPPORTED}")
 
+    drivers = connection.connection.driver_connection
+    if getattr(getattr(drivers, "pgconn", None), "pipeline_status", 0) and not connection.dialect.is_async:
+        # SQLAlchemy closes its cursor before a pipeline has delivered the result.
+        if not connection.in_transaction():
+            connection.begin()
+        return _of_driver(connection.connection)
+
     def execute(statement: str, values: Sequence[Any]) -> int:
         # Through SQLAlchemy, so that it knows of the transaction that this begins, and commits it; and by its own
         # parameters, whatever the driver's are.
@@ -111,14 +121,10 @@ def _of_sqlalchemy(connection: Any) -> Transaction | None:
             connection.execute(sqlalchemy.text(statement % tuple(f":{name}" for name in named)), named).rowcount
         )
 
-    place = _place(connection.connection.driver_connection) or (id(connection.engine), str(connection.engine.url))
+    place = place_of(drivers)
+    if not place.database:
+        place = Place(pool=(id(connection.engine), str(connection.engine.url)))
     return Transaction(place, Dialect(vendor), execute)
-
-
-def _place(connection: Any) -> Hashable:
-    """Equal for connections of psycopg and psycopg2 to the same database. None for other drivers."""
-    info = getattr(connection, "info", None)
-    return None if info is None else (info.host, info.port, info.dbname, info.user)
 
 
 def _wake_after(connection: Any, wake: Callable[[], None]) -> None:

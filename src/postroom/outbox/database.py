@@ -15,13 +15,14 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.brokers.base import Transactions
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
 from postroom.errors import OutboxError
 from postroom.threads import sleep
 
 from .dialect import NOW, OUTBOX, RELAY, Dialect, schema
-from .rows import Row, row
+from .rows import Row, place_of, row
 
 PATIENCE = 60.0
 """Seconds to wait for a transaction of others on SQLite, after a publish."""
@@ -118,6 +119,12 @@ class Database:
         if self.dialect.vendor == "mysql":
             return str(self.one("SELECT @@global.read_only")).upper() in ("0", "OFF")  # a word from MariaDB 12 on
         return True
+
+    def has_broker(self, transactions: Transactions) -> bool:
+        """Whether the broker is in this database. Raises BrokerError."""
+        return self.dialect.vendor == "postgresql" and transactions.reaches(
+            place_of(self._connection), lambda statement, values: len(self.do(statement, values))
+        )
 
     def file(self) -> str:
         """The file of an SQLite database. Empty if it has none."""

@@ -1,13 +1,13 @@
 """Events as rows of the outbox."""
 
 import time
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import Execute, Transactions
+from postroom.brokers.base import Execute, Place, Transactions
 from postroom.errors import OutboxError
 from postroom.wire.message import Headers, Message
 
@@ -44,15 +44,23 @@ class Row(Struct, gc=False):
 
 
 class Transaction(Struct):
-    """One that is open on a connection of the user's. ``place`` is equal for connections to the same database.
-    ``broker`` returns what publishes in transactions, if the broker can do that."""
+    """One that is open on a connection of the user's. ``broker`` returns what publishes in transactions, if the
+    broker can do that."""
 
-    place: Hashable
+    place: Place
     dialect: Dialect
     execute: Execute
     broker: Callable[[], Transactions | None] = lambda: None
     wakes: list[Callable[[], None]] = []
     """To be called after the commit, if that can be seen."""
+
+
+def place_of(connection: Any) -> Place:
+    """Where a connection of psycopg or psycopg2 leads. An empty place for other drivers."""
+    info: Any = getattr(connection, "info", None)
+    if not hasattr(info, "dbname"):
+        return Place()
+    return Place(info.host, info.port, info.dbname, info.user)
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:
@@ -79,12 +87,16 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
     return published
 
 
-def insert_cancellation(transaction: Transaction, queue: str, event_id: str, running: bool) -> None:
-    """Writes a row that cancels an event. It stands behind the row that publishes the event, if that is still
-    here."""
+def insert_cancellation(transaction: Transaction, queue: str, event_id: str, running: bool) -> bool:
+    """Cancels an event at the commit: in the broker, or where that cannot be by a row of the outbox. That stands
+    behind the row that publishes the event, if it is still there. Returns whether the outbox was used."""
+    broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
+    if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
+        return False
     values = (queue, time.time(), _encode(Meta(event_id, cancel=True, running=running)), b"")
     marks = transaction.dialect.marks(4)
     transaction.execute(f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES {marks}", values)  # noqa: S608
+    return True
 
 
 def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:

@@ -10,7 +10,7 @@ from postroom.queues.signals import Retry
 from postroom.wire import headers
 from postroom.wire.message import may_be_id
 
-from .publish import broker, headers_of, message_of, refuse_on_a_loop, send
+from .publish import broker, headers_of, message_of, refuse_on_a_loop, send, transactions
 
 
 def cancel_event(
@@ -39,12 +39,12 @@ def cancel_event(
     if connection is not None:
         from postroom.outbox.connection import write_cancellation  # only programs with an outbox need this
 
-        write_cancellation(connection, declared.name, event_id, running)
-        return None
+        write_cancellation(connection, declared.name, event_id, running, transactions)
+        return None if cancel_flow is None else cancel_flow(declared.name, event_id, None, connection)
     assignment = registry.assignment(declared.name)
     if running or assignment is None or not assignment.options.once:
         cancelled = _cancel(declared.name, event_id, running)
-        return cancelled if cancel_flow is None else cancel_flow(declared.name, event_id, cancelled)
+        return cancelled if cancel_flow is None else cancel_flow(declared.name, event_id, cancelled, None)
     inbox = framework.inbox(declared.name, assignment.options.using)
     inbox.start()
 
@@ -69,8 +69,9 @@ async def apublish_cancellation(queue: Queue[Any] | str, payload: Any, event_id:
     await asyncio.to_thread(send, declared.name, [message], 0, True, None, None)
 
 
-cancel_flow: Callable[[str, str, bool | None], bool | None] | None = None
-"""Called with the queue, the event's id, and what has become of the event. It returns that too. Flows set it."""
+cancel_flow: Callable[[str, str, bool | None, Any], bool | None] | None = None
+"""Called with the queue, the event's id, what has become of the event, and the caller's connection. It returns what
+has become of the event too. Flows set it."""
 
 
 def _cancel(queue: str, event_id: str, running: bool) -> bool | None:

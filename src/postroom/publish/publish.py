@@ -393,14 +393,14 @@ def _check_framework(current: settings.Settings, real: bool) -> None:
                 "would count for nothing"
             )
         return
-    if real and not current.for_tests and _in_a_test() and not source.startswith(("environment", "flag")):
+    if real and not current.for_tests and in_a_test() and not source.startswith(("environment", "flag")):
         raise SettingsError(
             f"this test would use the broker of the settings, {masked(current.broker)}: give it queues in memory by "
             "PostroomMixin or the fixture postroom, or name a broker for tests in the variable POSTROOM_BROKER"
         )
 
 
-def _in_a_test() -> bool:
+def in_a_test() -> bool:
     """Since ``setup_test_environment``, which Django's runner and pytest-django call; after its end too, when threads
     may still have what a test has committed."""
     global _tested

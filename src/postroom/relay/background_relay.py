@@ -1,7 +1,6 @@
 """The threads that publish from outboxes: what this process has committed, so that no request waits for the broker,
 or what the relay has found."""
 
-import contextlib
 import logging
 import math
 import os
@@ -17,7 +16,6 @@ from postroom.queues import framework
 from postroom.threads import Gate, ServiceThread, gate, new_lock, start
 
 from .drain import Attempts, Place, drain
-from .sources import sources
 
 log = logging.getLogger("postroom")
 
@@ -34,9 +32,6 @@ AT_EXIT = 2.0
 
 FORK = 5.0
 """Seconds that a fork waits until these threads pause."""
-
-LOOK = 10.0
-"""Seconds between two looks into unused outboxes."""
 
 at_once = False
 """True in tests: the thread that commits also publishes, so that the test need not wait."""
@@ -253,24 +248,6 @@ def _after_fork_in_child() -> None:
     # What the parent has committed is the parent's to publish, and so are its connections.
     global of_process
     of_process = BackgroundRelay(_open_of_framework)
-
-
-def publish_unused() -> None:
-    """Starts a thread that publishes what waits in the outbox of a database that is the broker too. It has no relay,
-    as publishes need none there. But events got into it while the broker's settings were wrong, for example, or came
-    from an earlier broker."""
-    unused = [source for source in sources() if not source.used]
-
-    def look() -> None:
-        while True:
-            for source in unused:
-                # The broker is in this database, so the consumer already reports what is wrong with it.
-                with contextlib.suppress(OutboxError), contextlib.closing(source.open()) as database:
-                    for queue in database.queues():
-                        of_process.put(source.name, queue)
-            time.sleep(LOOK)
-
-    threading.Thread(target=look, name="postroom-unused-outbox", daemon=True).start()
 
 
 def _before_fork() -> None:

@@ -26,12 +26,14 @@ from psycopg import errors
 
 from postroom.errors import BrokerError
 
+from . import cancellations
+
 if TYPE_CHECKING:
     from .connection import Connection
 
 SCHEMA: Final = "postroom"
 
-VERSION: Final = 2
+VERSION: Final = 3
 """Counts the steps by which the tables have grown."""
 GENERATION: Final = 1000
 """Old processes go on beside tables that a newer Postroom has upgraded, as each step only adds to them. A step that
@@ -182,7 +184,8 @@ CREATE TABLE IF NOT EXISTS postroom.results (
         "CREATE INDEX IF NOT EXISTS delayed_by_id ON postroom.delayed (lane, id)",
         "CREATE INDEX IF NOT EXISTS results_expiring ON postroom.results (expires) WHERE expires IS NOT NULL",
         "CREATE INDEX IF NOT EXISTS results_of_flows ON postroom.results (queue, state, at) WHERE step = ''",
-    )
+    ),
+    2: cancellations.CREATE,
 }
 """The statements that lead from each version to the next, also in a new schema. Prefer new tables to new columns: to
 change a table, the server waits for all transactions that use it. Write ``IF NOT EXISTS``: after somebody has emptied

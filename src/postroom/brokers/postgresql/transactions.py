@@ -2,24 +2,27 @@
 
 That connection may lead elsewhere: to the database of a test, to a copy, to a replica. Each INSERT compares when its
 server was started, and the name of the database, with what the broker's own connection says. What it does not insert
-belongs in the outbox of that database. So do events of a queue of which others wait there already.
+belongs in the outbox of that database.
 """
 
+import math
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
 from msgspec import Struct
+from psycopg.conninfo import conninfo_to_dict
 
-from postroom.brokers.base import Execute, is_stream
+from postroom.brokers.base import Cancelling, Execute, Place, is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, OutboxError
 from postroom.settings import publish_timeout
 from postroom.wire.message import Message
 
+from . import cancellations
 from .connection import Server
-from .lanes import lane_of
+from .lanes import lane_of, lanes
 from .publish import Publisher
 from .schema import NOW, within
 
@@ -35,15 +38,23 @@ UNANSWERED: Final = 5.0
 
 _STARTED: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS text)"
 _WHERE: Final = f"SELECT {_STARTED}, current_database()"
-_IS_HERE: Final = f"{_STARTED} = %s AND current_database() = %s"
+_IS_HERE: Final = f"{_STARTED} = coalesce(CAST(%s AS text), {_STARTED}) AND current_database() = %s"
 _SAME: Final = f"SELECT 1 WHERE {_IS_HERE}"
 
 # A statement that fails would end the user's transaction.
 _MAY_INSERT: Final = f"""
-SELECT 1 WHERE {_IS_HERE} AND 3 = (
+SELECT 1 WHERE 3 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname IN ('events', 'delayed', 'entries')
       AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(its.oid, 'INSERT'))
+AND {_IS_HERE}
+"""  # noqa: S608
+_MAY_CANCEL: Final = f"""
+SELECT 1 WHERE 3 = (
+    SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE nspname = %s AND relname IN ('events', 'delayed', 'cancellations')
+      AND has_table_privilege(its.oid, 'SELECT') AND has_table_privilege(its.oid, 'DELETE'))
+AND {_IS_HERE}
 """  # noqa: S608
 _HAS_OUTBOX: Final = "SELECT 1 WHERE has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT')"
 
@@ -56,12 +67,11 @@ _ROW: Final = "(CAST(%s AS float8), %s, %s, CAST(%s AS text), CAST(%s AS bytea))
 
 
 class _Target(Struct, frozen=True):
-    """Where a connection leads. ``here``: to the broker, as it was started at this time and under this name. Else
-    None, until ``again``."""
+    """Where a connection leads, as far as is known until ``again``. ``here``: to the broker, as it was started at
+    this time (None: at any time) and under this name. None if it leads elsewhere."""
 
-    here: tuple[str, str] | None
-    outbox: bool = False
-    again: float = 0.0
+    here: tuple[str | None, str] | None
+    again: float = math.inf
 
 
 class Transactions:
@@ -70,52 +80,88 @@ class Transactions:
     def __init__(self, server: Server, publisher: Publisher) -> None:
         self._server = server
         self._publisher = publisher
-        self._targets: dict[Hashable, _Target] = {}
+        self._address = conninfo_to_dict(server.conninfo)
+        self._targets: dict[Place, _Target] = {}
 
     def insert(
-        self, connection: Hashable, execute: Execute, queue: str, messages: Sequence[Message], delay: float
+        self, place: Place, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
         """As ``brokers.base.Transactions``."""
-        target = self._targets.get(connection)
-        if target is None or (target.here is None and time.monotonic() > target.again):
-            target = self._targets[connection] = self._look(execute)
-        if target.here is None:
-            return None
         table = "entries" if is_stream(queue) else "delayed" if delay > 0 else "events"
         values: list[Any] = [delay] if table == "delayed" else []
-        lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
-        for lane, message in zip(lanes, messages, strict=True):
+        its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
+        for lane, message in zip(its_lanes, messages, strict=True):
             values += (message.published, lane, message.id, encoded(message.headers), message.body)
-        values += target.here
-        if target.outbox:
-            values.append(queue)
-        if execute(within(_insert(table, len(messages), target.outbox), self._server.schema), values):
-            self._publisher.declare(queue)
-            return partial(self._publisher.notify, lanes, time.monotonic() + delay if delay else None)
-        if execute(_SAME, target.here):
+        if not self._if_here(place, execute, within(_insert(table, len(messages)), self._server.schema), values):
             return None
-        self._targets.pop(connection, None)  # the server was started again
-        return self.insert(connection, execute, queue, messages, delay)
+        self._publisher.declare(queue)
+        return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
-    def _look(self, execute: Execute) -> _Target:
-        """Raises BrokerError if the broker does not say where it is, and the event cannot wait in an outbox."""
-        outbox = bool(execute(_HAS_OUTBOX, []))
+    def cancel(self, place: Place, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
+        """As ``brokers.base.Transactions``."""
+        if not self._if_here(place, execute, _MAY_CANCEL, [self._server.schema]):
+            return False
+        how = Cancelling.ANY if running else Cancelling.UNSTARTED
+        wanted = " ".join(lanes(queue)), event_id
+        execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
+        return True
+
+    def reaches(self, place: Place, execute: Execute) -> bool:
+        """As ``brokers.base.Transactions``."""
+        return self._if_here(place, execute, _SAME, [])
+
+    def is_at(self, place: Place) -> bool:
+        """As ``brokers.base.Transactions``."""
+        hosts = str(self._address.get("host") or "").split(",")
+        ports = [port or "5432" for port in str(self._address.get("port") or "").split(",")]
+        on_its_host = place.host in hosts or (hosts == [""] and place.host.startswith("/"))
+        return on_its_host and str(place.port) in ports and place.database == self._address.get("dbname")
+
+    def _if_here(self, place: Place, execute: Execute, statement: str, values: Sequence[Any]) -> bool:
+        """Runs a statement that ends with ``_IS_HERE``, if the connection leads to the broker. Returns whether it has
+        found or written a row."""
+        target = self._targets.get(place)
+        if target is not None and time.monotonic() < target.again:
+            if target.here is None:
+                return False
+            if _any_row(execute, statement, [*values, *target.here]):
+                return True
+        # This is the first use, or the server was started again.
+        target = self._targets[place] = self._look(place, execute)
+        return target.here is not None and _any_row(execute, statement, [*values, *target.here])
+
+    def _look(self, place: Place, execute: Execute) -> _Target:
+        """Raises BrokerError if the broker does not say where it is, and the event has nowhere else to go."""
+        outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
             (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), ASKED_FOR if outbox else publish_timeout())
         except BrokerError:
+            # The server may only refuse new connections, while the user's still works.
+            again, by_name = time.monotonic() + UNANSWERED, (None, place.database)
+            if self.is_at(place) and _any_row(execute, _MAY_INSERT, [self._server.schema, *by_name]):
+                return _Target(by_name, again)
             if not outbox:
                 raise
-            return _Target(None, again=time.monotonic() + UNANSWERED)
-        if execute(_MAY_INSERT, [*here, self._server.schema]):
-            return _Target(here, outbox)
-        return _Target(None, again=time.monotonic() + AGAIN)
+            return _Target(None, again)
+        if _any_row(execute, _MAY_INSERT, [self._server.schema, *here]):
+            return _Target(here)
+        return _Target(None, time.monotonic() + AGAIN)
+
+
+def _any_row(execute: Execute, statement: str, values: Sequence[Any]) -> bool:
+    rows = execute(statement, values)
+    if rows < 0:
+        raise OutboxError(
+            "the connection does not report what its statements have written, so the event may be missing: roll the "
+            "transaction back, and publish outside pipeline mode"
+        )
+    return rows > 0
 
 
 @lru_cache(50)
-def _insert(table: str, rows: int, outbox: bool) -> str:
+def _insert(table: str, rows: int) -> str:
     due = f"{NOW} + CAST(%s AS float8), " if table == "delayed" else ""
-    nothing_waits = " AND NOT EXISTS (SELECT FROM postroom_outbox WHERE queue = %s)" if outbox else ""
     return (
         f"INSERT INTO postroom.{table} ({_TABLES[table]}) SELECT {due}its.*"  # noqa: S608
-        f" FROM (VALUES {', '.join([_ROW] * rows)}) its WHERE {_IS_HERE}{nothing_waits}"
+        f" FROM (VALUES {', '.join([_ROW] * rows)}) its WHERE {_IS_HERE}"
     )
