@@ -7,25 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from postroom.brokers.base import Figures
 from postroom.brokers.connect import connect
 from postroom.wire.message import new_id
 from tests import forked, waiting
 from tests.forked import Process
 from tests.waiting import PATIENCE
-
-
-def quick_on_sqlite(fixture: str) -> pytest.MarkDecorator:
-    """Has this fixture's test run on SQLite, and on the servers in the long form."""
-    servers = {"rabbitmq": pytest.mark.rabbitmq, "postgresql": pytest.mark.postgres}
-    slow = [pytest.param(kind, marks=[mark, pytest.mark.slow]) for kind, mark in servers.items()]
-    return pytest.mark.parametrize(fixture, ["sqlite", *slow], indirect=True)
-
-
-slow_on_servers = quick_on_sqlite("project")
-"""For tests that start consumers, and do little on the other brokers that shorter tests do not cover."""
 
 QUEUES = """
 from dataclasses import dataclass

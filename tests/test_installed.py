@@ -1,6 +1,6 @@
-"""Tests Postroom as users install it: in a new environment, with the newest versions of its dependencies.
+"""Tests Postroom as users install it: in a new environment.
 
-All other tests use the versions in ``constraints.txt``.
+The long form has the newest versions of its dependencies. All other tests use the versions in ``constraints.txt``.
 """
 
 import os
@@ -41,8 +41,8 @@ COUNTS = {1: 200, 5_000: 200, 1_000_000: 5}
 """How many events, by the size of their payloads."""
 
 
-@pytest.fixture(scope="module")
-def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=["pinned", pytest.param("newest", marks=pytest.mark.slow)])
+def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of an environment into which a copy of this tree was installed."""
     folder = tmp_path_factory.mktemp("installed")
     tree = folder / "postroom"
@@ -52,14 +52,15 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
     python = folder / "venv/bin/python"
     install = [sys.executable, "-m", "pip", "--python", str(python), "install", f"{tree}[django]"]
+    if request.param == "pinned":
+        install += ["--constraint", str(ROOT / "constraints.txt")]
     ended = subprocess.run(install, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     if "connection broken by" in ended.stdout and os.environ.get("CI") != "true":
-        pytest.skip("THE NEWEST VERSIONS ARE NOT TESTED: the package index cannot be reached")
+        pytest.skip("THE INSTALLATION IS NOT TESTED: the package index cannot be reached")
     assert ended.returncode == 0, ended.stdout
     return python
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("broker", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_events_of_all_sizes_are_published_and_consumed(
     broker: str, python: Path, tmp_path: Path, request: pytest.FixtureRequest

@@ -37,7 +37,6 @@ def test_mypy_refuses_the_marked_lines_only(sample: Path, refused_by_mypy: Refus
     assert refused_by_mypy[sample.name] == _marked(sample)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.stem)
 def test_pyright_refuses_the_marked_lines_only(sample: Path, refused_by_pyright: Refusals) -> None:
     assert refused_by_pyright[sample.name] == _marked(sample)

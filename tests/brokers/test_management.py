@@ -47,7 +47,6 @@ def command(node: RabbitNode, folder: Path, *words: str, management: str) -> "su
     return forked.run(["-m", "postroom", *words], folder, environment)
 
 
-@pytest.mark.slow
 def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "counted", 2000)  # enough for several samples, which the rate needs
     connection = pika.BlockingConnection(pika.URLParameters(node.url))
@@ -68,7 +67,6 @@ def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, br
     connection.close()
 
 
-@pytest.mark.slow
 def test_numbers_that_may_be_old_come_from_the_samples(node: RabbitNode, broker: Broker) -> None:
     publish(broker, "sampled", 7)
     broker.add_dead("sampled", [Message(new_id(), b"{}", {}, time.time())])
@@ -149,7 +147,6 @@ def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
         connect("amqp://app@mq1", None, url)
 
 
-@pytest.mark.slow
 def test_the_doctor_finds_what_amqp_hides(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ does not compare arguments that it does not know, and says nothing of policies."""
     broker.declare("hidden")
@@ -207,7 +204,6 @@ def rabbit_version(node: RabbitNode) -> tuple[int, ...]:
     return tuple(int(number) for number in node.evaluate("rabbit:product_version()").strip('"').split(".")[:2])
 
 
-@pytest.mark.slow
 def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Path) -> None:
     """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:

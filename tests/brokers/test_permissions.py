@@ -80,7 +80,6 @@ def message() -> Message:
     return Message(new_id(), b"{}", {}, time.time())
 
 
-@pytest.mark.slow
 def test_what_is_not_declared_is_said_with_who_may(accounts: Accounts, stage: Stage) -> None:
     """And a worker may be kept to its own queues."""
     own = r"^(amq\.gen.*|postroom\..*|cancelled\.stream|plain)$"

@@ -93,7 +93,6 @@ def test_events_of_ours_are_read_by_amqp_get_and_amqp_consume(shop: Shop) -> Non
     assert shop.figures(shop.invites)["ready"] == 0
 
 
-@pytest.mark.slow  # tests/consumer/test_rabbitmq.py deletes one without a tool
 def test_a_queue_deleted_under_its_worker_is_made_again(shop: Shop) -> None:
     worker = shop.start("process_queue", "--queue", shop.invites)
     try:
@@ -112,7 +111,6 @@ def test_a_queue_deleted_under_its_worker_is_made_again(shop: Shop) -> None:
     assert "RabbitMQ took the queue" in told
 
 
-@pytest.mark.slow  # the others use amqp-tools
 def test_rabbitmqadmin_publishes_reads_and_lists(shop: Shop) -> None:
     shop.ok("publish", shop.invites, GOOD)
     (seen,) = json.loads(shop.admin("get", f"queue={shop.invites}", "ackmode=ack_requeue_true"))

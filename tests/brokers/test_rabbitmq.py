@@ -673,7 +673,6 @@ def test_an_alarm_stops_retries_but_not_acknowledgements(
     assert broker.purge_dead(queue) == 3
 
 
-@pytest.mark.slow
 def test_nothing_confirmed_is_lost_when_the_broker_is_killed(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -750,7 +749,7 @@ def bury_all(broker: RabbitMQBroker, queue: str, count: int) -> None:
     consuming(broker, body)
 
 
-@pytest.mark.slow  # each broker sweeps two thousand in the conformance suite
+@pytest.mark.slow  # its short form sweeps two thousand, in conformance/test_promises_control.py
 def test_a_sweep_of_five_thousand(broker: RabbitMQBroker, queue: str) -> None:
     sent = [message(b"x" * 2000, n=number) for number in range(5000)]
     broker.publish(queue, sent, 0, 30)

@@ -53,7 +53,6 @@ def test_a_key_has_its_shard_for_ever() -> None:
     assert len({topology.place("q", {KEY: key}) for key in KEYS}) == 16
 
 
-@pytest.mark.slow
 def test_no_shard_is_left_over_by_a_member_that_takes_none(
     broker: RabbitMQBroker, queue: str, foreign: "pika.adapters.blocking_connection.BlockingChannel"
 ) -> None:
@@ -77,7 +76,6 @@ def test_no_shard_is_left_over_by_a_member_that_takes_none(
     consumer.close()
 
 
-@pytest.mark.slow
 def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) -> None:
     consumers = [Consumer(broker) for _ in range(3)]
 

@@ -204,7 +204,6 @@ def test_a_wrong_password_is_told_at_once(rabbit_node: RabbitNode) -> None:
     broker.close()
 
 
-@pytest.mark.slow  # test_rabbitmq.py has an alarm that publishers hear of
 def test_an_alarm_is_told(broker: RabbitMQBroker, rabbit_node: RabbitNode) -> None:
     """Of a broker that takes no publishes, within the time; and afterwards all is well."""
     queue = new_queue()

@@ -145,7 +145,6 @@ def test_a_reader_outlasts_a_refused_login(rabbit_node: RabbitNode, caplog: pyte
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.slow
 def test_a_node_without_replicas_gets_no_cancelled_events(rabbit_installed: None) -> None:
     with RabbitCluster() as cluster:
         everywhere = RabbitMQBroker(cluster.url, None)

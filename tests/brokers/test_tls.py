@@ -120,7 +120,7 @@ class OwnTLS(Site):
         self.node.destroy()
 
 
-@pytest.fixture(scope="module", params=["proxy", pytest.param("own", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["proxy", "own"])
 def site(
     request: pytest.FixtureRequest, rabbit_installed: None, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:

@@ -18,7 +18,7 @@ def _seconds(*words: str) -> float:
     return time.perf_counter() - started
 
 
-@pytest.mark.slow  # the next test finds the usual cause: heavy imports
+@pytest.mark.slow  # test_help_imports_nothing_heavy is its short form
 def test_help_is_quick() -> None:
     """The bench ``start`` measures by how much; here other processes are at work, too."""
     pairs = [(_seconds("-m", "postroom", "--help"), _seconds("-c", "import argparse, msgspec")) for _ in range(7)]

@@ -115,7 +115,6 @@ def test_the_name_of_a_queue_cannot_break_the_format() -> None:
     accepted(text)
 
 
-@pytest.mark.slow  # the others look at what it would read
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed: apt install prometheus")
 def test_prometheus_has_the_numbers_of_queues(stage: Stage) -> None:
     """Of all consumers, by one target."""

@@ -96,15 +96,7 @@ def run_all(folder: Path, runs: list[object]) -> str:
 
 
 @pytest.mark.parametrize(
-    "kind",
-    [
-        "environment",
-        "mistyped",
-        *(
-            pytest.param(kind, marks=pytest.mark.slow)
-            for kind in ("no host", "flag", "management", "no slashes", "postgresql")
-        ),
-    ],
+    "kind", ["environment", "mistyped", "no host", "flag", "management", "no slashes", "postgresql"]
 )
 def test_no_command_shows_any_part_of_a_password(tmp_path: Path, kind: str) -> None:
     runs: list[object] = []

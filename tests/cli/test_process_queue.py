@@ -12,7 +12,7 @@ GOOD = '{"email":"ada@example.com","team":7}\n'
 BAD = '{"email":"ada@example.com","team":13}\n'
 
 
-@pytest.mark.parametrize("options", [(), pytest.param(("--in-process",), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("options", [(), ("--in-process",)])
 def test_it_consumes_until_sigterm(project: Project, options: tuple[str, ...]) -> None:
     project.ok("publish", project.invites, stdin=GOOD * 20 + BAD)
     # The last event is buried after the others are done. An empty queue would not show that: a consumer that is

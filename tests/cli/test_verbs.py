@@ -11,7 +11,7 @@ import pytest
 from postroom.brokers.connect import connect
 from postroom.wire.headers import DIED, PUT_OFF, REASON
 from postroom.wire.message import Message, new_id
-from tests.project import Project, eventually, slow_on_servers
+from tests.project import Project, eventually
 from tests.waiting import PATIENCE
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
@@ -31,7 +31,6 @@ def test_publish_peek_and_queues_tell_the_same(project: Project) -> None:
     assert re.search(rf"{project.invites} +1 ", project.ok("queues", project.invites))
 
 
-@slow_on_servers
 def test_publish_streams_lines_and_stops_at_a_bad_one(project: Project) -> None:
     lines = "".join(f'{{"email": "x", "team": {n}}}\n' for n in range(2500))
     assert (
@@ -124,7 +123,6 @@ def test_events_that_a_limit_has_put_off_run_now_after_it_is_raised(local: Proje
     assert local.ok("retry", local.invites, "--all") == f"1 event of {local.invites} is due\n"
 
 
-@slow_on_servers
 def test_purge_says_how_many(project: Project) -> None:
     project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
     refused = project.command("purge_queue", project.invites)
@@ -159,7 +157,6 @@ def test_purge_warns_of_delayed_events_where_they_stay(project: Project) -> None
         assert "delayed events of all queues together: " in project.ok("queues", project.invites)
 
 
-@slow_on_servers
 def test_the_dead_are_listed_shown_requeued_and_dropped(project: Project) -> None:
     project.bury(13, 13, 14)
     queue = project.invites
@@ -186,7 +183,7 @@ def test_the_dead_are_listed_shown_requeued_and_dropped(project: Project) -> Non
     assert "no dead letters" in project.ok("dead", "list", queue)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def test_dead_letters_of_all_queues_are_grouped_by_error(
     local: Project, kind: str, request: pytest.FixtureRequest
 ) -> None:
@@ -235,7 +232,6 @@ def test_an_id_may_be_shortened_while_it_is_unique(local: Project) -> None:
     assert local.ok("dead", "drop", local.invites, unique) == f"1 dead letter of {local.invites} dropped\n"
 
 
-@slow_on_servers
 def test_pause_and_resume(project: Project) -> None:
     project.ok("publish", project.invites, TEAM_7)
     assert f"postroom resume {project.invites}" in project.ok("pause", project.invites)

@@ -16,9 +16,9 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     its.end()
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def either(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
-    """A stage on each of these brokers, in the long run. What RabbitMQ promises is tested in ``brokers``."""
+    """A stage on each of these brokers. What RabbitMQ promises is tested in ``brokers``."""
     rabbitmq = request.param == "rabbitmq"
     url = request.getfixturevalue("rabbit_node").url if rabbitmq else f"sqlite:///{tmp_path}/postroom.db"
     its = Stage(tmp_path, url)

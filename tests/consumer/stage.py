@@ -11,8 +11,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from postroom.brokers.base import Broker, Fate
 from postroom.brokers.connect import connect
 from postroom.wire import headers as h
@@ -22,11 +20,6 @@ from tests.waiting import PATIENCE, eventually
 from tests.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[2]
-
-on_both = pytest.mark.parametrize(
-    "stage", ["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True
-)
-"""For a test that runs on RabbitMQ in ``make test`` too: the others of its module do so in ``make test-all``."""
 
 
 class Stage:

@@ -35,7 +35,7 @@ def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> Non
     assert stage.dead("plain") == []
 
 
-@pytest.mark.parametrize("do", ["sleep", pytest.param("in C", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("do", ["sleep", "in C"])
 def test_a_cancelled_event_can_be_kept_as_a_dead_letter(stage: Stage, do: str) -> None:
     (event,) = stage.publish("plain", {"do": do, "n": 1})
     stage.consumer("--queue", "plain", "--grace", "0.5")

@@ -15,8 +15,8 @@ from tests.waiting import PATIENCE
     ("do", "how"),
     [
         ("segfault", "was killed by signal SIGSEGV"),
-        pytest.param("os._exit", "exited with status 4", marks=pytest.mark.slow),
-        pytest.param("kill", "was killed by signal SIGKILL (out of memory?)", marks=pytest.mark.slow),
+        ("os._exit", "exited with status 4"),
+        ("kill", "was killed by signal SIGKILL (out of memory?)"),
     ],
 )
 def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -> None:
@@ -33,7 +33,7 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
     assert sorted(stage.ns()) == list(range(100))
 
 
-@pytest.mark.parametrize("queue", ["threads", pytest.param("tasks", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("queue", ["threads", "tasks"])
 def test_a_segfault_beside_others(stage: Stage, queue: str) -> None:
     (bad,) = stage.publish(queue, {"do": "segfault", "n": "bad"})
     stage.publish(queue, *({"do": "gate", "n": n} for n in range(3)), *({"n": n} for n in range(3, 60)))

@@ -40,7 +40,7 @@ def test_all_together(stage: Stage) -> None:
 
 @pytest.mark.parametrize(
     "queues",
-    [("signals", "connection_of_import"), pytest.param(("signals_in_start", "signals"), marks=pytest.mark.slow)],
+    [("signals", "connection_of_import"), ("signals_in_start", "signals")],
 )
 def test_two_that_need_the_main_thread(either: Stage, queues: tuple[str, str]) -> None:
     stage = either

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from postroom.wire import headers as h
-from tests.consumer.stage import Stage, children, kill, on_both
+from tests.consumer.stage import Stage, children, kill
 from tests.waiting import PATIENCE
 
 APP = "tests.apps.ordered"
 QUEUES = ("ordered", "ordered_threads")
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     """A stage on each broker, its queues empty."""
     if request.param == "sqlite":
@@ -108,7 +108,6 @@ def test_several_in_hand_when_an_executor_dies(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-@on_both
 def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None:
     for key in "ab":
         publish(stage, "ordered", key, {"n": f"{key}-0", "do": "gate"}, *({"n": f"{key}-{n}"} for n in range(1, 20)))
@@ -174,7 +173,6 @@ def test_in_process(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-@pytest.mark.slow  # test_crashes.py has it without keys
 def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stage: Stage) -> None:
     """Not on RabbitMQ, where no note can be made of it in its place: there it runs alone, again and again."""
     if stage.url.startswith("amqp"):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.forked import Process
-from tests.project import Project, eventually, slow_on_servers
+from tests.project import Project, eventually
 
 Run = Callable[[str, str], Process]
 
@@ -34,7 +34,6 @@ def run(project: Project, tmp_path: Path) -> Iterator[Run]:
         each.communicate()
 
 
-@slow_on_servers
 def test_another_project_consumes_the_same_queue(project: Project, run: Run) -> None:
     project.ok("declare", project.invites)
     run("monday", "shop")

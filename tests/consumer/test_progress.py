@@ -18,8 +18,8 @@ def running(stage: Stage, queue: str) -> list[Running]:
     "queue",
     [
         "plain",
-        pytest.param("other", marks=pytest.mark.slow),
-        pytest.param("threads", marks=pytest.mark.slow),
+        "other",
+        "threads",
         "tasks",
         "batch",
     ],

@@ -47,7 +47,6 @@ def test_outcomes(stage: Stage) -> None:
     stage.until(lambda: stage.broker.figures("plain").ready == 0)
 
 
-@pytest.mark.slow  # tests/executor/test_batches.py has it on SQLite
 def test_a_batch_with_a_killer(stage: Stage) -> None:
     ids = stage.publish("batch", *({"n": n, "do": "segfault" if n == 3 else "ok"} for n in range(20)))
     stage.consumer("--queue", "batch")
@@ -56,7 +55,6 @@ def test_a_batch_with_a_killer(stage: Stage) -> None:
     stage.until(lambda: len([n for e in stage.effects("batch done") for n in e["ns"]]) == 19)
 
 
-@pytest.mark.slow  # test_stopping.py has it on SQLite
 def test_a_stop_gives_back_what_waits(stage: Stage) -> None:
     stage.publish("plain", *({"do": "gate", "n": n} for n in range(5)))
     consumer = stage.consumer("--queue", "plain")
@@ -82,7 +80,6 @@ def test_a_look_is_held_against_nobody(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
-@pytest.mark.slow  # tests/executor/test_concurrency.py has it on SQLite
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     first = stage.consumer("--queue", "plain")
     stage.publish("plain", *({"n": n} for n in range(300)))
@@ -241,7 +238,6 @@ def test_foreign_headers_of_every_kind(stage: Stage, rabbit_node: RabbitNode) ->
     assert stage.dead("plain") == []
 
 
-@pytest.mark.slow  # test_limits.py has it on SQLite
 def test_events_without_the_key_of_unique_by_all_run(stage: Stage) -> None:
     """Of another program, and from a time when the queue had a limit instead."""
     stage.publish("pages", *({"n": number} for number in range(5)))
@@ -251,7 +247,6 @@ def test_events_without_the_key_of_unique_by_all_run(stage: Stage) -> None:
     assert sorted(stage.ns()) == list(range(10))
 
 
-@pytest.mark.slow  # test_limits.py has it on SQLite
 def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     """With two consumers, of which one may have both pages, and more events than they take at once."""
     for _ in range(2):

@@ -21,7 +21,7 @@ from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
 from postroom.queues import registry
 from postroom.settings import override
 from postroom.wire import headers as h
-from tests.consumer.stage import Stage, children, on_both
+from tests.consumer.stage import Stage, children
 from tests.forked import Process
 from tests.rabbit import RabbitNode
 from tests.waiting import PATIENCE
@@ -30,7 +30,7 @@ QUEUES = ("asks", "asks_class", "asks_async", "asks_batch", "asks_on")
 APP = "tests.apps.answers"
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     """A stage on each broker, which is this process's own too."""
     url = f"sqlite:///{tmp_path}/postroom.db"
@@ -62,7 +62,6 @@ def ask(do: str, queue: str = "asks", timeout: float = PATIENCE, **more: Any) ->
     return queue_json_request(queue, {"do": do, **more}, timeout=timeout)
 
 
-@on_both
 def test_what_each_kind_of_worker_returns_is_the_reply(stage: Stage) -> None:
     consumer(stage, "asks", "asks_class", "asks_async", "asks_on")
     assert ask("user") == {"name": "Ada", "visits": 1}
@@ -130,7 +129,6 @@ def test_what_is_buried_is_told_too(stage: Stage) -> None:
     assert not any(h.REPLY_TO in letter.headers or h.DEADLINE in letter.headers for letter in stage.dead("asks"))
 
 
-@pytest.mark.slow
 def test_who_swallows_the_time_limit_is_told_too(stage: Stage) -> None:
     consumer(stage)
     with pytest.raises(RequestFailed) as raised:

@@ -36,7 +36,7 @@ def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, q
     [
         (signal.SIGTERM, signal.SIGTERM),
         (signal.SIGQUIT,),
-        pytest.param((signal.SIGINT, signal.SIGINT), marks=pytest.mark.slow),
+        (signal.SIGINT, signal.SIGINT),
     ],
 )
 def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
@@ -96,7 +96,7 @@ def test_executors_end_with_their_consumer(stage: Stage) -> None:
     stage.until(lambda: stage.broker.figures("two").ready == 2)
 
 
-@pytest.mark.parametrize("why", [pytest.param("crash", marks=pytest.mark.slow), "reload"])
+@pytest.mark.parametrize("why", ["crash", "reload"])
 def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(stage: Stage, why: str) -> None:
     source = stage.folder / "src"
     shutil.copytree(ROOT / "src", source)

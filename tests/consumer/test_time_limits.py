@@ -9,7 +9,7 @@ from tests.consumer.stage import Stage, alive
 @pytest.mark.parametrize(
     ("queue", "do"),
     [
-        pytest.param("quick", "sleep", marks=pytest.mark.slow),
+        ("quick", "sleep"),
         ("quick", "loop"),
         ("timed_threads", "loop"),
         ("timed_tasks", "sleep"),
@@ -43,7 +43,7 @@ def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
 
 @pytest.mark.parametrize(
     ("queue", "where"),
-    [("unhurried", "in gate"), pytest.param("unhurried_tasks", "in sleep", marks=pytest.mark.slow)],
+    [("unhurried", "in gate"), ("unhurried_tasks", "in sleep")],
 )
 def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage, queue: str, where: str) -> None:
     stage.publish(queue, {"do": "gate" if queue == "unhurried" else "sleep"})
@@ -60,7 +60,7 @@ def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage,
     assert "executor" not in stack()
 
 
-@pytest.mark.parametrize("do", [pytest.param("swallow", marks=pytest.mark.slow), "in C"])
+@pytest.mark.parametrize("do", ["swallow", "in C"])
 def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
     (late,) = stage.publish("quick", {"do": do})
     consumer = stage.consumer("--queue", "quick", "--grace", "0.3")

@@ -1,11 +1,11 @@
 """Urgent events start before those that a consumer holds already."""
 
 from postroom.wire import headers as h
-from tests.consumer.stage import Stage, on_both
+from tests.consumer.stage import Stage
 
 
-@on_both
-def test_an_urgent_event_overtakes_what_a_consumer_holds(stage: Stage) -> None:
+def test_an_urgent_event_overtakes_what_a_consumer_holds(either: Stage) -> None:
+    stage = either
     stage.consumer("--queue", "hoarded", app="tests.apps.hoarding")
     stage.publish("hoarded", {"n": 0, "do": "gate"}, *({"n": number} for number in range(1, 101)))
     stage.until(lambda: stage.ns("begin") == [0] and stage.broker.figures("hoarded").ready == 0)

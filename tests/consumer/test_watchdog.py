@@ -103,7 +103,6 @@ def status(port: int, path: str = "/healthz") -> int:
         connection.close()
 
 
-@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_where_that_does_not_help_it_ends(rabbit_stage: Stage, swallower: Swallower) -> None:
     swallower.swallowing = True

@@ -179,9 +179,7 @@ def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
     assert (len(shop.invited()), shop.in_outbox()) == (6, 0)
 
 
-@pytest.mark.parametrize(
-    "flags", [(), pytest.param(("--in-process",), marks=pytest.mark.slow)], ids=["executors", "in process"]
-)
+@pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executors", "in process"])
 def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str, ...]) -> None:
     """Nobody publishes again, and no relay runs."""
     shop.runs("for number in range(3):\n    with transaction.atomic():\n        invite(f'{number}@x')", **AWAY)

@@ -112,11 +112,10 @@ def _booked(connection: Any) -> dict[int, int]:
         return dict(cursor.fetchall())
 
 
-def on(*kinds: str, slow: str = "") -> pytest.MarkDecorator:
-    """On these databases; on those that are ``slow`` in the long run only."""
+def on(*kinds: str) -> pytest.MarkDecorator:
+    """Runs a test on each of these databases."""
     marks = {"sqlite": [], "postgres": [pytest.mark.postgres], "mariadb": [pytest.mark.mariadb]}
     chosen = [pytest.param(kind, marks=marks[kind]) for kind in kinds]
-    chosen += [pytest.param(kind, marks=[*marks[kind], pytest.mark.slow]) for kind in slow.split()]
     return pytest.mark.parametrize("database", chosen, indirect=True)
 
 
@@ -146,7 +145,7 @@ def shop(unmigrated: Shop, migrated_ledger: Path) -> Shop:
     return unmigrated
 
 
-@on("sqlite", slow="postgres mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_whatever_happens_to_an_event(shop: Shop) -> None:
     shop.migrate("other")
     shop.recorded_long_ago("a", "b")
@@ -173,7 +172,7 @@ def test_whatever_happens_to_an_event(shop: Shop) -> None:
     assert not re.search(r'django/inbox\.py", line \d+, in ', shop.log())
 
 
-@on("sqlite", slow="postgres mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_an_event_that_waits_is_cancelled(shop: Shop) -> None:
     """By a process that has not imported the workers, such as a web server."""
 
@@ -189,7 +188,7 @@ def test_an_event_that_waits_is_cancelled(shop: Shop) -> None:
     assert cancel("B") == "False"
 
 
-@on("sqlite", slow="postgres mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_a_delayed_event_is_cancelled_in_the_transaction_that_publishes_it(shop: Shop) -> None:
     script = """
 from django.db import transaction
@@ -202,7 +201,7 @@ with transaction.atomic():
     assert shop.broker.peek_delayed("deposits", 9) == []
 
 
-@on("sqlite", slow="postgres mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0
@@ -213,7 +212,7 @@ def test_killed_between_commit_and_acknowledgement(shop: Shop) -> None:
     assert (shop.entries(), shop.runs()) == ({1: 1, 2: 1}, Counter(["die 1", "ok 2"]))
 
 
-@on("sqlite", slow="postgres mariadb")
+@on("sqlite", "postgres", "mariadb")
 def test_killed_after_a_commit_of_the_workers_own(shop: Shop) -> None:
     shop.publish("deposits", ("A", 1, "commit and die"))
     assert shop.consumer("deposits").wait(PATIENCE) < 0

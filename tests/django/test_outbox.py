@@ -80,7 +80,7 @@ def shop(tmp_path: Path, database: Database, migrated_file: Path) -> Iterator[Sh
     [
         "sqlite",
         pytest.param("postgres", marks=pytest.mark.postgres),
-        pytest.param("mariadb", marks=[pytest.mark.mariadb, pytest.mark.slow]),
+        pytest.param("mariadb", marks=pytest.mark.mariadb),
     ],
     indirect=True,
 )
@@ -176,7 +176,6 @@ invite("2@x")
     assert shop.invited() == ["1@x", "2@x"]
 
 
-@pytest.mark.slow
 @on_postgres
 def test_one_session_keeps_its_order_beside_others(shop: Shop) -> None:
     shop.runs(

@@ -101,7 +101,7 @@ def test_its_tests_by_djangos_runner(site: Site) -> None:
     assert "Ran 10 tests" in ended.stderr
 
 
-@pytest.mark.parametrize("max_age", [pytest.param("0", marks=pytest.mark.slow), "60"])
+@pytest.mark.parametrize("max_age", ["0", "60"])
 def test_process_queue(migrated: Site, max_age: str) -> None:
     """The current folder is not the project's: a module there hides neither Python's nor the project's."""
     (migrated.data / "email.py").write_text("1 / 0")
@@ -248,7 +248,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 def test_a_project_in_one_file(site: Site) -> None:
     """``postroom run`` asks it what to run, and runs it."""
     (site.data / "one.py").write_text(ONE_FILE)
@@ -258,7 +257,6 @@ def test_a_project_in_one_file(site: Site) -> None:
         eventually(lambda: parts.exists() and parts.read_text() == "7")
 
 
-@pytest.mark.slow
 def test_process_queue_in_process(migrated: Site) -> None:
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
     manage = str(PROJECT / "manage.py")

@@ -6,7 +6,6 @@ import sys
 from functools import partial
 from pathlib import Path
 
-import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.rabbit import free_ports
@@ -16,7 +15,6 @@ from .pages import ROOT, steps
 from .story import Story
 
 
-@pytest.mark.slow
 def test_two_browsers_see_the_same_guest_book(tmp_path: Path, browser: Browser) -> None:
     Story(tmp_path).tell(steps(ROOT / "docs" / "how-to" / "live-pages.md"))
     web, live = free_ports(2)

@@ -22,18 +22,13 @@ IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page 
 ON_RABBITMQ = (FOREIGN, RABBITMQ)
 ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, POSTGRESQL, TASKS)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
-FIRST = (ROOT / "README.md", ROOT / "docs" / "tutorial.md")
-"""What users do first. ``make docs`` and ``make test-all`` do the others too."""
 
 
-@pytest.mark.parametrize(
-    "page", [pytest.param(page, marks=[] if page in FIRST else [pytest.mark.slow]) for page in RUNNABLE], ids=name
-)
+@pytest.mark.parametrize("page", RUNNABLE, ids=name)
 def test_what_the_page_shows_works(page: Path, tmp_path: Path) -> None:
     Story(tmp_path).tell(steps(page))
 
 
-@pytest.mark.slow
 def test_tasks_of_django(tmp_path: Path) -> None:
     """On Django 5.2 with the changes that the page names."""
     told = steps(TASKS)
@@ -44,7 +39,6 @@ def test_tasks_of_django(tmp_path: Path) -> None:
     Story(tmp_path).tell(told)
 
 
-@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNode, amqp_tools: None) -> None:
     url = rabbit_node.url
@@ -55,13 +49,11 @@ def test_foreign_programs_publish_and_read(tmp_path: Path, rabbit_node: RabbitNo
     story.tell(list(blocks(FOREIGN)))
 
 
-@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     Story(tmp_path, POSTROOM_BROKER=rabbit_node.url).tell(list(blocks(RABBITMQ)))
 
 
-@pytest.mark.slow
 @pytest.mark.postgres
 def test_queues_in_postgresql(tmp_path: Path, postgres_server: Postgres) -> None:
     server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.push_services import PushServices
@@ -91,7 +90,6 @@ def _deliverer(page: Page, origin: str) -> Any:
     return deliver
 
 
-@pytest.mark.slow
 def test_a_browser_shows_notifications(tmp_path: Path, notified_browser: Browser) -> None:
     Story(tmp_path).tell(steps(ROOT / "docs" / "how-to" / "push.md"))
     folder = tmp_path / "services"

@@ -46,7 +46,6 @@ def say(page: Page, text: str) -> None:
     page.press("#text", "Enter")
 
 
-@pytest.mark.slow
 def test_two_browsers_talk_and_one_shows_what_it_missed_while_offline(chat: Run, browser: Browser) -> None:
     url = chat.url
     dana = sign_in(browser, url, "demo@example.com")
@@ -109,7 +108,6 @@ def test_two_browsers_talk_and_one_shows_what_it_missed_while_offline(chat: Run,
     assert mistakes == []
 
 
-@pytest.mark.slow
 def test_a_backlog_drains_and_all_of_one_error_are_requeued(chat: Run, browser: Browser) -> None:
     (file,) = chat.tmp.glob("chat-*/queues.db")
     broker = connect(f"sqlite:///{file}")
@@ -155,7 +153,6 @@ SHOWN = """async () => {
 }"""
 
 
-@pytest.mark.slow
 def test_who_is_away_gets_a_notification_until_they_are_back(
     start: Callable[..., Run], notified_browser: Browser, tmp_path: Path
 ) -> None:
@@ -180,7 +177,6 @@ def test_who_is_away_gets_a_notification_until_they_are_back(
         eventually(lambda: grace.evaluate(SHOWN) == [])
 
 
-@pytest.mark.slow
 def test_a_mail_about_what_was_missed_is_answered_in_the_mailbox(start: Callable[..., Run], browser: Browser) -> None:
     url = start("--port", str(free_ports(1)[0]), CHAT_PUSH_AFTER="1", CHAT_MAIL_AFTER="1").url
     dana = sign_in(browser, url, "demo@example.com")
@@ -195,7 +191,6 @@ def test_a_mail_about_what_was_missed_is_answered_in_the_mailbox(start: Callable
     expect(dana.locator(".group").last).to_contain_text("Grace")
 
 
-@pytest.mark.slow
 def test_errors_of_pages_workers_and_browsers(chat: Run, browser: Browser) -> None:
     url = chat.url
     page = sign_in(browser, url, "demo@example.com")
@@ -206,7 +201,6 @@ def test_errors_of_pages_workers_and_browsers(chat: Run, browser: Browser) -> No
     eventually(lambda: page.goto(f"{url}errors/") and all(each in page.inner_text("main") for each in messages))
 
 
-@pytest.mark.slow
 def test_it_works_without_javascript(chat: Run, browser: Browser) -> None:
     url = chat.url
     page = sign_in(browser, url, "demo@example.com", java_script_enabled=False)

@@ -17,10 +17,10 @@ from tests.waiting import PATIENCE
 @pytest.mark.parametrize(
     "flags",
     [
-        pytest.param(("--queue", "starts"), marks=pytest.mark.slow),
+        ("--queue", "starts"),
         ("--queue", "starts", "--queue", "neighbour"),
-        pytest.param(("--queue", "starts_in_tasks"), marks=pytest.mark.slow),
-        pytest.param(("--queue", "starts", "--in-process"), marks=pytest.mark.slow),
+        ("--queue", "starts_in_tasks"),
+        ("--queue", "starts", "--in-process"),
     ],
     ids=["main thread", "thread", "task", "in process"],
 )

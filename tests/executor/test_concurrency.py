@@ -36,7 +36,6 @@ def test_small_queues_share_an_executor(stage: Stage) -> None:
     assert len(stage.effects("start")) == len(stage.effects("stop")) == 1
 
 
-@pytest.mark.slow
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
     """None waits in one consumer's hand while the other is idle: neither at first, nor when fast ones turn slow."""
     first = stage.consumer("--queue", "plain")

@@ -1,7 +1,5 @@
 """An event that is given up is reported to Sentry's SDK, if the application has started it."""
 
-import pytest
-
 from tests.consumer.stage import Stage
 
 QUEUES = ("plain", "threads", "tasks", "batch")
@@ -27,7 +25,6 @@ def test_the_last_attempt_is_reported_once(stage: Stage) -> None:
         assert reports[unreadable[queue]]["error"] == "Undecodable"
 
 
-@pytest.mark.slow
 def test_an_event_that_killed_its_process_is_reported(stage: Stage) -> None:
     """By another process, once. Nothing is reported for the attempts before."""
     (event,) = stage.publish("plain", {"do": "kill"})

@@ -71,7 +71,7 @@ def test_lines_have_time_queue_and_event(stage: Stage) -> None:
 
 
 @PLACES
-@pytest.mark.parametrize("how", ["basicConfig", pytest.param("a handler", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["basicConfig", "a handler"])
 def test_the_applications_own_logging_wins(stage: Stage, how: str, place: tuple[str, ...]) -> None:
     stage.publish("talks", 7)
     consumer = stage.consumer("--queue", "talks", *place, app=APP, TALKS_ITSELF=how)
@@ -109,7 +109,7 @@ def sell(event: int) -> None:
 
 @pytest.mark.parametrize(
     "environment",
-    [{}, pytest.param({"DEBUG": "1"}, marks=pytest.mark.slow), pytest.param({"OWN": "1"}, marks=pytest.mark.slow)],
+    [{}, {"DEBUG": "1"}, {"OWN": "1"}],
     ids=["default", "debug", "own"],
 )
 def test_django(stage: Stage, environment: dict[str, str]) -> None:

@@ -57,7 +57,7 @@ class Server:
 
 
 # The server does the same on both. What differs, streams and their faults, is tested on both in `make test` too.
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """An empty broker, which ``send_event`` uses too."""
     if request.param == "sqlite":

@@ -136,7 +136,6 @@ BLOCKED = {
 SILENT = "window.WebSocket = class { close() {} };"
 
 
-@pytest.mark.slow  # two attempts take 20 seconds
 def test_a_websocket_that_is_neither_let_through_nor_refused_is_given_up(
     start: Callable[..., Server], site: Site, context: BrowserContext
 ) -> None:
@@ -161,7 +160,6 @@ def test_it_falls_back_and_resumes_after_being_offline(
     expect(page, [1, 2, 3])
 
 
-@pytest.mark.slow  # the next test has three tabs
 @pytest.mark.parametrize("transport", ["stream", "poll"])
 def test_without_websockets_eight_tabs_get_everything_also_when_some_are_closed(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
@@ -255,7 +253,7 @@ def test_a_page_from_an_unknown_position_is_loaded_again_once(
 STATES = "published.map(({ payload, state }) => `${payload.text} ${state}`)"
 
 
-@pytest.mark.parametrize("transport", ["websocket", "poll", pytest.param("stream", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("transport", ["websocket", "poll", "stream"])
 def test_what_is_published_offline_is_sent_in_order_when_it_is_back(
     start: Callable[..., Server], site: Site, context: BrowserContext, transport: str
 ) -> None:

@@ -136,7 +136,6 @@ def test_the_stream_is_truncated_while_a_server_has_no_connection(stream: Rabbit
         proxy.close()
 
 
-@pytest.mark.slow
 @pytest.mark.rabbitmq
 @pytest.mark.usefixtures("rabbit_installed")
 def test_the_leader_is_killed_in_a_cluster_of_three(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def webhook() -> Iterator[Webhook]:
     its.server.server_close()
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     url = f"sqlite:///{tmp_path}/postroom.db"
     if request.param == "rabbitmq":

@@ -21,7 +21,7 @@ from postroom.policy.checks import State
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from tests.forked import Process
-from tests.project import Project, Result, eventually, slow_on_servers
+from tests.project import Project, Result, eventually
 from tests.rabbit import RabbitNode
 from tests.waiting import PATIENCE
 
@@ -59,7 +59,6 @@ def publish(project: Project, *teams: int) -> None:
     project.ok("publish", project.invites, stdin=lines)
 
 
-@slow_on_servers
 def test_from_start_to_end(project: Project) -> None:
     invites = project.invites
     result = check(project, "consumers")
@@ -113,7 +112,6 @@ def test_a_consumer_with_a_tmp_of_its_own(local: Project) -> None:
             eventually(lambda: check(local, "worker", local.invites).status == 0, consumer)
 
 
-@slow_on_servers
 def test_a_worker_that_hangs_and_a_consumer_that_stops(project: Project) -> None:
     workers = project.folder / "shop" / "workers.py"
     hangs = """import time
@@ -194,12 +192,10 @@ def test_events_that_need_newer_code(local: Project) -> None:
         assert "waits for newer code: its payload has version 2" in local.ok("peek", invites, "--delayed")
 
 
-@pytest.mark.slow
 def test_a_backlog_and_a_stuck_worker(local: Project) -> None:
     see_a_stuck_worker(local)
 
 
-@pytest.mark.slow
 @pytest.mark.rabbitmq
 def test_a_backlog_and_a_stuck_worker_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     see_a_stuck_worker(Project(tmp_path, rabbit_node.url))

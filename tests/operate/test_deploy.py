@@ -16,7 +16,7 @@ import pytest
 from postroom.cli.explain import paragraph
 from tests.consumer.stage import children
 from tests.forked import Process
-from tests.project import Project, slow_on_servers
+from tests.project import Project
 from tests.supervisord import Supervisord
 from tests.waiting import PATIENCE, eventually
 
@@ -130,7 +130,6 @@ def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
         assert not one & other
 
 
-@pytest.mark.slow  # tests/consumer/test_placement.py has it without supervisord
 def test_small_queues_share_a_consumer_and_an_executor(local: Project, supervisor: None) -> None:
     """Where events may take long it has an executor for itself; a dedicated one a consumer too. Each runs once."""
     add_queue(local, "cups")
@@ -196,8 +195,6 @@ def test_what_cannot_be_deployed_is_an_error(local: Project) -> None:
     assert "no queue of shop has a worker" in local.command("deploy", "cron").err
 
 
-@pytest.mark.slow  # the short form of the soak supervised-kill does more of it
-@slow_on_servers
 def test_supervisord_runs_it_and_restarts_it_without_loss(project: Project, supervisor: None) -> None:
     if project.broker.startswith("amqp"):
         secret = project.folder / "secret"
@@ -337,7 +334,6 @@ def nagios_folder(project: Project, folder: Path) -> Path:
     return config
 
 
-@pytest.mark.slow
 def test_a_running_nagios_shows_the_states(local: Project, nagios: None, tmp_path: Path) -> None:
     folder = tmp_path / "nagios"
     folder.mkdir()

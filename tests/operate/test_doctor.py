@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.project import Project, eventually, slow_on_servers
+from tests.project import Project, eventually
 from tests.waiting import PATIENCE
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
@@ -49,7 +49,6 @@ def test_a_healthy_set_up(project: Project) -> None:
         assert "password" in _about(findings, "stands in its URL")["what"]
 
 
-@slow_on_servers
 def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
     project.ok("publish", project.idle, "1")
     project.bury(13)

@@ -20,7 +20,7 @@ from tests.consumer.stage import Stage
 from tests.waiting import PATIENCE
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
     if request.param == "sqlite":
         url = f"sqlite:///{tmp_path}/postroom.db"

@@ -24,7 +24,7 @@ WAYS = [
     ("sqlite", "sqlite"),
     pytest.param(("sqlite", "rabbitmq"), marks=pytest.mark.rabbitmq),
     pytest.param(("rabbitmq", "sqlite"), marks=pytest.mark.rabbitmq),
-    pytest.param(("rabbitmq", "rabbitmq"), marks=[pytest.mark.rabbitmq, pytest.mark.slow]),
+    pytest.param(("rabbitmq", "rabbitmq"), marks=pytest.mark.rabbitmq),
 ]
 
 

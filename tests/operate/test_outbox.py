@@ -156,7 +156,6 @@ def test_the_doctor_looks_at_it(shop: Shop) -> None:
     assert "to fix it: postroom relay --create-tables" in shop.command("doctor").out
 
 
-@pytest.mark.slow
 def test_run_has_a_relay(shop: Shop) -> None:
     shop.commit(shop.invites, [45])
     process = shop.start("run")
@@ -213,7 +212,6 @@ def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
     assert "has no outbox" in result.out
 
 
-@pytest.mark.slow
 def test_a_relay_ends_in_the_middle_of_a_publish(shop: Shop) -> None:
     shop.commit(shop.invites, [1])
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -261,7 +259,6 @@ def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> N
     assert "Checked 3 services" in accepted.stdout, accepted.stdout
 
 
-@pytest.mark.slow
 def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:
     with Supervisord(shop.ok("deploy", "supervisor")) as its:
         awaited(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())

@@ -87,7 +87,6 @@ def test_the_script_bounces_no_mail_because_of_an_error(ended: int, told: int) -
     assert subprocess.run(["sh", "-c", script[1].replace(command, f"sh -c 'exit {ended}'")]).returncode == told
 
 
-@pytest.mark.slow
 def test_postfix_delivers_as_the_documentation_says(chat: Chat) -> None:
     settings = re.search(r"```ini\n# /etc/postfix/main.cf\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     assert settings is not None

@@ -75,8 +75,7 @@ def own_app(site: Site, name: str) -> None:
     site.write(f"own/{name}/models.py", MODELS)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first", ["own", pytest.param("ours", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("first", ["own", "ours"])
 def test_a_project_may_have_apps_of_the_same_names(tmp_path: Path, first: str) -> None:
     own = [f"own.{name}" for name in OWN]
     site = Site(tmp_path, own + OURS if first == "own" else OURS + own)
@@ -130,7 +129,7 @@ print([model for model in ours if not list(model._default_manager.all())])
 """
 
 
-@pytest.mark.parametrize("name", ["activity", pytest.param("push", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["activity", "push"])
 def test_a_released_database_is_not_mixed_with_a_new_app(tmp_path: Path, name: str) -> None:
     site = Site(tmp_path, [*OURS, f"own.{name}"])
     own_app(site, name)

@@ -4,8 +4,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from postroom.brokers.connect import connect
 from tests import forked
 from tests.django_projects.projects import PROCESSORS, environment
@@ -29,7 +27,6 @@ for id in sys.argv[1:]:
 """
 
 
-@pytest.mark.slow
 def test_a_task_that_kills_its_process_does_not_run_for_ever(tmp_path: Path) -> None:
     env = environment(
         DJANGO_SETTINGS_MODULE="site_.settings",

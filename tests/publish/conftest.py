@@ -11,7 +11,6 @@ import pytest
 
 from postroom.queues import registry
 from tests.postgres import Postgres
-from tests.project import quick_on_sqlite
 from tests.rabbit import RabbitNode
 
 
@@ -49,10 +48,6 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
         other = sqlite3.connect(file, isolation_level=None)
         yield Place(f"sqlite:///{file}", lambda: other.execute("BEGIN IMMEDIATE"), lambda: other.execute("ROLLBACK"))
         other.close()
-
-
-others_are_slow = quick_on_sqlite("place")
-"""For what hardly depends on the broker, and starts many processes."""
 
 
 def _database(server: Postgres) -> Iterator[Place]:

@@ -13,11 +13,10 @@ from postroom.errors import PublishUnknown
 from postroom.publish.publish import broker
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids
-from tests.publish.conftest import Place, others_are_slow
+from tests.publish.conftest import Place
 from tests.waiting import eventually
 
 
-@others_are_slow
 def test_destructors_publish(place: Place) -> None:
     queue = Queue("destructors", int)
 

@@ -8,12 +8,11 @@ import pytest
 
 from postroom.brokers.connect import connect
 from tests.brokers.conformance.site import ids
-from tests.publish.conftest import Place, others_are_slow
+from tests.publish.conftest import Place
 
 THREADS = 20
 
 
-@others_are_slow
 @pytest.mark.parametrize("processes", [4, pytest.param(40, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("who", "events"), [("threads", THREADS), ("signal", 2)])
 def test_others_publish_during_the_first_publish(place: Place, processes: int, who: str, events: int) -> None:

@@ -16,7 +16,7 @@ from postroom.brokers.connect import connect
 from postroom.wire.reply import Reply
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids
-from tests.publish.conftest import Place, others_are_slow
+from tests.publish.conftest import Place
 from tests.rabbit import free_ports
 from tests.waiting import PATIENCE, eventually
 
@@ -32,9 +32,7 @@ def broker(place: Place) -> Iterator[Broker]:
     broker.close()
 
 
-@pytest.fixture(
-    params=[[], pytest.param(["--preload"], marks=pytest.mark.slow)], ids=["patched first", "patched last"]
-)
+@pytest.fixture(params=[[], ["--preload"]], ids=["patched first", "patched last"])
 def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Get]:
     """Asks the site."""
     (port,) = free_ports(1)
@@ -67,7 +65,6 @@ def get(place: Place, broker: Broker, request: pytest.FixtureRequest, tmp_path: 
         server.wait(PATIENCE)
 
 
-@others_are_slow
 def test_many_greenlets_publish_and_ask(place: Place, broker: Broker, get: Get) -> None:
     with ThreadPoolExecutor(30) as browsers:
         published = list(browsers.map(get, [f"/publish?{number}" for number in range(300)]))

@@ -78,9 +78,9 @@ class Shop:
         return pid
 
 
-@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=[pytest.mark.rabbitmq, pytest.mark.slow])])
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
-    """What the consumer does at a reload depends little on the broker: RabbitMQ is for the long run of the tests."""
+
     if request.param == "sqlite":
         return Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
     return Project(tmp_path, request.getfixturevalue("rabbit_node").url)
@@ -142,7 +142,6 @@ def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(sh
     assert versions[events[2]] == "two"
 
 
-@pytest.mark.slow
 def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
     """Python takes what it has compiled for that of any source of the same size and second."""
     project.environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -182,7 +181,6 @@ def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None
     assert its.running.end() == 0
 
 
-@pytest.mark.slow  # the next test has a half-written file
 def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
     its = shop()
     (its.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
@@ -198,7 +196,6 @@ def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> No
     assert its.running.end() == 0
 
 
-@pytest.mark.slow
 def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
     """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
     application has no worker."""

@@ -166,7 +166,6 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
-@pytest.mark.slow
 def test_json_lines_are_objects(local: Project, run: Callable[..., Running]) -> None:
     running = run("--json", web=["python", "-c", "import time; print('hello'); time.sleep(600)"])
     running.until("consuming")

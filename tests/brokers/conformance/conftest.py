@@ -11,7 +11,7 @@ SERVERS = {"rabbitmq": "rabbit_node", "postgresql": "postgres_server", "pgbounce
 MARKS = {
     "rabbitmq": [pytest.mark.rabbitmq],
     "postgresql": [pytest.mark.postgres],
-    "pgbouncer": [pytest.mark.postgres, pytest.mark.slow],
+    "pgbouncer": [pytest.mark.postgres],
 }
 
 

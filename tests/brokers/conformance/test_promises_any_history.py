@@ -236,7 +236,7 @@ def test_any_short_history_loses_nothing(site: Site) -> None:
     run(site, examples, stateful_step_count=25, phases=phases, derandomize="CI" in os.environ)
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # test_any_short_history_loses_nothing is its short form
 @pytest.mark.timeout(1200)
 def test_any_history_loses_nothing(site: Site) -> None:
     examples = {"memory": 300, "sqlite": 100, "rabbitmq": 40, "postgresql": 30}

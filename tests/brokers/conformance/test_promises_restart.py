@@ -46,7 +46,6 @@ def test_everything_outlives_the_processes(site: Site, queue: str) -> None:
     estate.check(site.broker())
 
 
-@pytest.mark.slow
 def test_everything_outlives_a_killed_server(site: Site, broker: Broker, queue: str) -> None:
     if site.kill_server is None:
         pytest.skip("this broker has no server")
@@ -63,7 +62,6 @@ def test_everything_outlives_a_killed_server(site: Site, broker: Broker, queue: 
     assert ids(consumer.next(queue + ".other", 1)) == [event.id]
 
 
-@pytest.mark.slow
 def test_a_new_queue_outlives_a_killed_server(site: Site, broker: Broker, queue: str) -> None:
     """Also the queue for its dead letters. RabbitMQ confirms a declaration before all of it is on disk."""
     if site.kill_server is None:

@@ -101,7 +101,7 @@ def test_a_stream_is_no_queue(broker: Broker, site: Site) -> None:
     assert name not in broker.queues()
 
 
-@pytest.mark.parametrize("fault", ["sever", pytest.param("kill_server", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", ["sever", "kill_server"])
 def test_a_reader_goes_on_after_its_connection_was_lost(fault: str, site: Site) -> None:
     broker = site.severable_broker()
     name, sent = stream(), messages(40)

@@ -58,7 +58,6 @@ def _late_ones_come(site: Site, queue: str) -> None:
         assert ids(consumer.next(queue, 1)) == ["late"]
 
 
-@pytest.mark.slow
 def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
     """It gives numbers to new events that the primary gave to others. A consumer that still holds those must not
     acknowledge the new ones with them."""

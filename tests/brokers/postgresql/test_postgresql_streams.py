@@ -154,7 +154,6 @@ def test_who_reads_an_emptied_stream_hears_of_it(site: PostgreSQL, broker: Broke
     assert len(read_now(broker.reader(name, 0), then)) == then
 
 
-@pytest.mark.slow
 def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
     """It gives their offsets to new ones."""
     name = stream()
@@ -186,7 +185,6 @@ def test_a_replica_that_lacks_the_last_entries_takes_over() -> None:
         site.close()
 
 
-@pytest.mark.slow
 def test_a_restored_dump_repeats_and_misses_nothing(site: PostgreSQL, broker: Broker) -> None:
     """The other server has lower transaction numbers than those in the tables, and comes to these later."""
     name = stream()

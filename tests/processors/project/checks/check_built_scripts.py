@@ -143,7 +143,7 @@ def bundlers(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # installs the newest bundlers with npm; the tests above have prepared builds
 @pytest.mark.parametrize("bundler", BUILDS)
 def test_builds_of_real_bundlers(
     bundler: str, bundlers: Path, failing_lines: Callable[..., list[str]], tmp_path: Path

@@ -289,7 +289,6 @@ def test_an_event_arrives_with_its_screenshot(
     assert [error.count for error in keep()] == [2]
 
 
-@pytest.mark.slow
 def test_attachments_need_little_memory_and_have_a_limit(client: Client, keep: Keep) -> None:
     event_item = envelope(("event", event())).partition(b"\n")[2]
     about = b'{"type":"attachment","length":1000000000000}\n'
@@ -340,7 +339,6 @@ def test_events_without_envelopes_are_checked_too(client: Client) -> None:
     assert client.post("/errors/api/1/store/", b"{}", "application/json").status_code == 403
 
 
-@pytest.mark.slow
 def test_an_address_may_send_a_limited_number_of_errors(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -762,7 +760,6 @@ def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monke
     assert [error.title for error in keep()] == ["Error0", "Error3", "Error4", "Error5"]
 
 
-@pytest.mark.slow
 def test_a_stranger_can_invent_errors_but_not_hide_those_of_the_site(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,7 +94,6 @@ def test_the_user_of_a_request(db: None, postroom: Any) -> None:
     assert event.users == ["7"]
 
 
-@pytest.mark.slow
 def test_many_devices_take_few_connections(services: PushServices, postroom: Any) -> None:
     users = [User(pk=number) for number in range(120)]
     for user in users:
@@ -135,7 +134,6 @@ def test_a_failing_device_does_not_concern_the_others(
     assert sorted(each.address for each in services.received) == sorted(asked)
 
 
-@pytest.mark.slow
 def test_a_service_that_wants_a_pause_gets_it(
     services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,7 +221,6 @@ def test_a_short_pause_is_no_failed_attempt(services: PushServices, postroom: An
     assert len(services.received) == 2
 
 
-@pytest.mark.slow
 def test_one_error_among_many_successes_stops_nobody(services: PushServices, postroom: Any) -> None:
     wrong = [Reply(500, {"reason": "InternalServerError"})]
     services.fault = lambda request: wrong.pop() if wrong else None
@@ -245,10 +242,10 @@ def _firebase(status: int, code: str, message: str = "no") -> Reply:
         (ANDROID, _firebase(403, "SENDER_ID_MISMATCH")),
         (ANDROID, _firebase(400, "INVALID_ARGUMENT", "Invalid value at 'message.data'")),
         (BROWSER, Reply(413, {"errno": 104})),
-        pytest.param(IPHONE, Reply(400, {"reason": "BadCollapseId"}), marks=pytest.mark.slow),
-        pytest.param(IPHONE, Reply(403, {"reason": "Forbidden"}), marks=pytest.mark.slow),
-        pytest.param(IPHONE, Reply(413, {"reason": "PayloadTooLarge"}), marks=pytest.mark.slow),
-        pytest.param(BROWSER, Reply(400, {"errno": 110}), marks=pytest.mark.slow),
+        (IPHONE, Reply(400, {"reason": "BadCollapseId"})),
+        (IPHONE, Reply(403, {"reason": "Forbidden"})),
+        (IPHONE, Reply(413, {"reason": "PayloadTooLarge"})),
+        (BROWSER, Reply(400, {"errno": 110})),
     ],
 )
 def test_a_final_refusal_ends_at_once(
@@ -300,7 +297,6 @@ def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServ
     assert len({each.address for each in services.received}) == 5
 
 
-@pytest.mark.slow
 def test_lost_connections_do_not_add_up(services: PushServices, postroom: Any) -> None:
     """A worker may have 20 connections. The service closes 60, and then the notification arrives."""
     left = [Reply(cut=True)] * 60
@@ -579,7 +575,6 @@ def test_another_key(ada: str, services: PushServices, postroom: Any, settings: 
     assert len(services.received) == 9
 
 
-@pytest.mark.slow
 def test_wrong_settings_are_told(ada: str, services: PushServices, postroom: Any, settings: Any) -> None:
     """The notification waits for the settings, and becomes a dead letter after some hours."""
     settings.PUSH_APNS_KEY_ID = "other"
