@@ -1,6 +1,8 @@
 """A fleet whose broker is away, or was: it tries again, spread out, and is back soon."""
 
 import asyncio
+import math
+import selectors
 import socket
 import threading
 import time
@@ -39,10 +41,10 @@ class Door:
         self.knocks.append(time.monotonic())
         writer.transport.abort()
 
-    def busiest(self, since: float) -> tuple[int, float]:
-        """The most knocks in one of the seconds from then on, and the mean."""
+    def busiest(self, since: float) -> int:
+        """The most knocks in one of the seconds from then on."""
         seconds = Counter(int(at - since) for at in self.knocks if at >= since)
-        return max(seconds.values()), sum(seconds.values()) / len(seconds)
+        return max(seconds.values())
 
 
 @pytest.fixture
@@ -52,26 +54,44 @@ def door() -> Iterator[Door]:
     its.close()
 
 
-def test_five_hundred_consumers_do_not_storm(door: Door) -> None:
-    """Each tries twice in 5 s on average, once the first attempts are over; in no second do all come."""
+class WaitingClock(selectors.DefaultSelector):
+    """Counts only the time for which an event loop chose to wait, so that a busy machine bunches no timers."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        began = time.monotonic()
+        ready = super().select(timeout)
+        self.now += min(time.monotonic() - began, math.inf if timeout is None else timeout)
+        return ready
+
+
+def test_five_hundred_consumers_do_not_storm() -> None:
+    """Once the first attempts are over, each consumer tries every 2 s on average, and in no second do all come."""
     fleet = 500
+    clock = WaitingClock()
+    loop = asyncio.SelectorEventLoop(clock)
+    loop.time = lambda: clock.now
+    attempts: Counter[int] = Counter()  # by second
 
-    async def run() -> float:
-        loop = asyncio.get_running_loop()
-        broker = RabbitMQBroker(f"amqp://guest@127.0.0.1:{door.port}/", None)
-        holds = [broker.session(loop, Recorder(), f"worker {number}") for number in range(fleet)]
-        opening = [loop.create_task(hold.open()) for hold in holds]
-        await asyncio.sleep(4)
-        steady = time.monotonic()
-        await asyncio.sleep(3)
-        assert not any(task.done() for task in opening)
-        for task in opening:
-            task.cancel()
-        await asyncio.gather(*opening, return_exceptions=True)
-        return steady
+    def refuse(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        attempts[int(clock.now)] += 1
+        writer.transport.abort()
 
-    busiest, mean = door.busiest(asyncio.run(run()))
-    assert 50 <= mean <= busiest <= 0.7 * fleet
+    async def run() -> None:
+        async with await asyncio.start_server(refuse, "127.0.0.1", 0, backlog=1000) as server:
+            broker = RabbitMQBroker(f"amqp://guest@127.0.0.1:{server.sockets[0].getsockname()[1]}/", None)
+            sessions = [broker.session(loop, Recorder(), f"worker {number}") for number in range(fleet)]
+            opening = [loop.create_task(session.open()) for session in sessions]
+            await asyncio.sleep(7)
+            assert not any(task.done() for task in opening)
+            for task in opening:
+                task.cancel()
+            await asyncio.gather(*opening, return_exceptions=True)
+
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(run())
+    assert all(50 <= attempts[second] <= 0.7 * fleet for second in (4, 5, 6)), attempts
 
 
 def test_publishers_do_not_storm_either(door: Door) -> None:
@@ -92,8 +112,7 @@ def test_publishers_do_not_storm_either(door: Door) -> None:
         thread.join()
     for broker in brokers:
         broker.close()
-    busiest, _ = door.busiest(since + 1)
-    assert busiest <= 2.5 * len(brokers)
+    assert door.busiest(since + 1) <= 2.5 * len(brokers)
 
 
 @pytest.mark.rabbitmq
