@@ -17,11 +17,11 @@ unexport PYTHONDONTWRITEBYTECODE
 run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
 
-test: .venv/.made ## the tests, without the slow ones [JOBS=5]
+test: .venv/.made ## the tests, without their longer forms [JOBS=5]
 	@tests/install_broker.sh
 	@$(PYTEST) -m 'not slow'
 
-test-all: .venv/.made ## all tests, also those marked slow
+test-all: .venv/.made ## the tests and their longer forms, which are marked slow
 	@tests/install_broker.sh
 	@$(PYTEST)
 

@@ -1,6 +1,7 @@
-"""Runs ``.ci/run`` on a project with a few tests: which make it fail, and that a flaky test does not."""
+"""Runs ``.ci/run`` on a project with a few tests: only a browser test may fail once without failing the run."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,12 +19,15 @@ import pytest
 def test_good():
     pass
 
-@pytest.mark.parametrize("number", range({flaky}))
-def test_flaky(number):
-    tried = pathlib.Path(f"tried-{{number}}")
+def fail_once(name):
+    tried = pathlib.Path(name)
     first = not tried.exists()
     tried.touch()
     assert not first
+
+@pytest.mark.browser
+def test_in_browser():
+    {browser}
 
 def test_other():
     {other}
@@ -42,7 +46,9 @@ class Project:
         self.program(".venv/bin/python", f'exec {sys.executable} "$@"')
         for linter in ("ruff", "mypy", "lint-imports"):
             self.program(f".venv/bin/{linter}", "exit 0")
-        (folder / "pyproject.toml").write_text("[tool.pytest.ini_options]\naddopts = '-q'\nmarkers = ['slow']\n")
+        (folder / "pyproject.toml").write_text(
+            "[tool.pytest.ini_options]\naddopts = '-q'\nmarkers = ['slow', 'browser']\n"
+        )
         (folder / "constraints.txt").touch()
         (folder / ".venv/.made").touch()
 
@@ -52,8 +58,8 @@ class Project:
         path.write_text(f"#!/bin/sh\n{line}\n")
         path.chmod(0o755)
 
-    def run(self, flaky: int = 0, other: str = "pass") -> "subprocess.CompletedProcess[str]":
-        (self.folder / "tests/test_it.py").write_text(TESTS.format(flaky=flaky, other=other))
+    def run(self, browser: str = "pass", other: str = "pass") -> "subprocess.CompletedProcess[str]":
+        (self.folder / "tests/test_it.py").write_text(TESTS.format(browser=browser, other=other))
         return subprocess.run(
             [self.folder / ".ci/run"],
             env={**os.environ, "JOBS": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"},
@@ -68,39 +74,46 @@ def project(tmp_path: Path) -> Project:
     return Project(tmp_path)
 
 
-def test_flaky_tests_are_named_and_hold_up_nothing(project: Project) -> None:
-    ended = project.run(flaky=2)
-    assert ended.returncode == 0, ended.stdout
-    summary, headline, *names = ended.stdout.splitlines()[-4:]
-    assert summary.startswith("2 failed, 2 passed in ")
-    assert "FLAKY" in headline
-    assert names == ["tests/test_it.py::test_flaky[0]", "tests/test_it.py::test_flaky[1]"]
+FAILS_ONCE = "fail_once('in browser')"
 
-    again = project.run(flaky=2)
+
+def test_a_browser_test_that_fails_once_is_named_and_the_run_passes(project: Project) -> None:
+    ended = project.run(browser=FAILS_ONCE)
+    assert ended.returncode == 0, ended.stdout
+    headline, name, summary = ended.stdout.splitlines()[-3:]
+    assert "FLAKY" in headline
+    assert name == "tests/test_it.py::test_in_browser"
+    assert summary.startswith("1 failed, 2 passed in ")
+
+    again = project.run(browser=FAILS_ONCE)
     assert again.returncode == 0
-    assert again.stdout.splitlines()[-1].startswith("4 passed in ")
+    assert again.stdout.splitlines()[-1].startswith("3 passed in ")
     assert "FLAKY" not in again.stdout
 
 
 @pytest.mark.parametrize(
-    ("flaky", "other"),
+    ("browser", "other"),
     [
-        pytest.param(1, "assert False", id="a test fails again", marks=pytest.mark.slow),
-        pytest.param(11, "pass", id="many tests fail", marks=pytest.mark.slow),
-        pytest.param(1, "pass\nimport missing", id="a file cannot be imported", marks=pytest.mark.slow),
-        pytest.param(0, "d = pathlib.Path('died'); d.exists() or os._exit(d.touch() or 1)", id="pytest dies"),
+        pytest.param("pass", "fail_once('other')", id="another test fails once"),
+        pytest.param(FAILS_ONCE, "fail_once('other')", id="both fail once"),
+        pytest.param("assert False", "pass", id="a browser test fails again"),
+        pytest.param(FAILS_ONCE, "pass\nimport missing", id="a file cannot be imported"),
+        pytest.param("d = pathlib.Path('died'); d.exists() or os._exit(d.touch() or 1)", "pass", id="pytest dies"),
     ],
 )
-def test_other_failures_are_failures(project: Project, flaky: int, other: str) -> None:
-    ended = project.run(flaky, other)
+def test_other_failures_fail_the_run(project: Project, browser: str, other: str) -> None:
+    ended = project.run(browser, other)
     assert ended.returncode == 1, ended.stdout
-    assert ended.stdout.splitlines()[-1] == "FAILED: make test"
+    verdict, summary = ended.stdout.splitlines()[-2:]
+    assert verdict == "FAILED: make test"
+    assert re.match(r"\d+ (failed|error).* in [\d.]+s", summary)
     assert "FLAKY" not in ended.stdout
 
 
-@pytest.mark.slow
-def test_a_failed_check_is_a_failure(project: Project) -> None:
+def test_a_failed_check_fails_the_run(project: Project) -> None:
     project.program(".venv/bin/mypy", "exit 1")
-    ended = project.run(flaky=1)
+    ended = project.run()
     assert ended.returncode == 1
-    assert ended.stdout.splitlines()[-1] == "FAILED: make check"
+    verdict, summary = ended.stdout.splitlines()[-2:]
+    assert verdict == "FAILED: make check"
+    assert summary.startswith("3 passed in ")
