@@ -18,7 +18,10 @@ from postroom.django.connections import with_fresh_connections
 
 around = contextmanager(with_fresh_connections)
 Guest = import_module("guests.models").Guest
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.databases("sqlite", "postgres"),
+]
 
 
 @pytest.fixture(params=[0, 60, None], ids=["CONN_MAX_AGE=0", "CONN_MAX_AGE=60", "CONN_MAX_AGE=None"])

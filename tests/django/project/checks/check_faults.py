@@ -3,6 +3,7 @@
 from importlib import import_module
 from typing import Any
 
+import pytest
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
@@ -11,6 +12,8 @@ from postroom.django.apps import import_workers
 from postroom.queues.registry import Snapshot
 from postroom.testing import PostroomMixin, faults
 from postroom.testing.drained import Drained
+
+pytestmark = pytest.mark.databases("sqlite", "postgres")
 
 Guest = import_module("guests.models").Guest
 ADDRESSES = [f"{number}@x" for number in range(20)]

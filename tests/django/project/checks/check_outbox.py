@@ -14,7 +14,10 @@ from postroom import queue_json_publish, queue_json_publish_many
 from postroom.errors import WrongPayload
 from postroom.testing.room import Room
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.databases("sqlite", "postgres"),
+]
 
 
 def invite(email: str) -> str:

@@ -2,6 +2,7 @@
 
 from importlib import import_module
 
+import pytest
 from asgiref.sync import sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
@@ -10,6 +11,8 @@ from postroom import aqueue_json_publish, queue_json_publish
 from postroom.errors import PostroomError
 from postroom.testing import PostroomMixin
 from postroom.testing.drained import Drained
+
+pytestmark = pytest.mark.databases("sqlite", "postgres")
 
 Guest = import_module("guests.models").Guest
 

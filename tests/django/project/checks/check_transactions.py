@@ -19,6 +19,8 @@ from postroom.errors import OutboxError
 from postroom.testing import PostroomMixin
 from postroom.testing.room import Room
 
+pytestmark = pytest.mark.databases("sqlite", "postgres")
+
 Guest = import_module("guests.models").Guest
 committing = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
