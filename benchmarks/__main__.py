@@ -9,6 +9,7 @@ from tests import postgres
 from . import page
 
 SOAKS = {
+    "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
     "sqlite-kill": "kills publishers, consumers and executors that share one SQLite file",
     "night": "causes one fault after another: which check reports it, how soon, and what it says",
     "postgresql-kill": "kills PostgreSQL and PgBouncer under load, and fails over to a replica that lacks a second",
@@ -60,6 +61,7 @@ BENCHES = {
 }
 BROKERS = ("sqlite", "rabbitmq", "postgresql")
 ON_EACH_BROKER = (
+    "chaos",
     "poison-neighbours",
     "hostile-workers",
     "rubbish-in",
@@ -94,6 +96,8 @@ def main() -> int:
     parser.add_argument("--broker", choices=BROKERS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
     parser.add_argument("--row", help="only this part of the benches rabbitmq, postgresql and outbox")
+    parser.add_argument("--seed", type=int, help="the soak chaos: the seed of its first round")
+    parser.add_argument("--seconds", type=float, help="the soak chaos: for how long it begins rounds, on each broker")
     parser.add_argument("--short", action="store_true", help="the short form that the tests run")
     parser.add_argument("--write", action="store_true", help="also write the figures into docs/performance.md")
     args = parser.parse_args()
@@ -104,7 +108,11 @@ def main() -> int:
         return 0
     if args.case not in cases:
         parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
-    module = importlib.import_module(f"benchmarks.{package}.{args.case.replace('-', '_')}")
+    name = "chaos.rounds" if args.case == "chaos" else args.case.replace("-", "_")
+    module = importlib.import_module(f"benchmarks.{package}.{name}")
+    seeded = {option: value for option in ("seed", "seconds") if (value := getattr(args, option)) is not None}
+    if seeded and args.case != "chaos":
+        parser.error(f"the {args.kind} {args.case} has no --seed and no --seconds")
     if args.database is not None and args.case not in DATABASES:
         parser.error(f"the {args.kind} {args.case} has no database")
     if args.row is not None and args.row not in getattr(module, "ROWS", {}):
@@ -126,7 +134,7 @@ def main() -> int:
     if args.row:
         options = [{"row": args.row}]
     for option in options:
-        result = module.run(short=args.short, **option)
+        result = module.run(short=args.short, **option, **seeded)
         print(result.line(), flush=True)
         if args.write:
             page.write(args.case, result.figures)

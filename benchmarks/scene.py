@@ -17,11 +17,14 @@ from tests.rabbit import RabbitNode, kill_group
 from tests.waiting import PATIENCE
 from tests.written import whole_lines
 
+import postroom
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.supervise.orphan_guard import guard
 
 ROOT = Path(__file__).resolve().parents[1]
+PRODUCT = Path(postroom.__file__).parents[1]
+"""Where this process has found Postroom. Its children use the same, so PYTHONPATH can name another checkout."""
 Server = RabbitNode | Postgres
 
 
@@ -60,18 +63,18 @@ class Scene:
             **os.environ,
             "SCENE_FOLDER": str(self.folder),
             "POSTROOM_BROKER": self.url,
-            "PYTHONPATH": f"{ROOT}/src:{ROOT}",
+            "PYTHONPATH": f"{PRODUCT}:{ROOT}",
             **more,
         }
 
-    def start(self, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
-        """``python ARGUMENTS``; its stderr goes to a file of the folder."""
-        return self.start_program(sys.executable, *arguments, **environment)
+    def start(self, *arguments: str, log: str = "", **environment: str) -> subprocess.Popen[bytes]:
+        """``python ARGUMENTS``; its stderr goes to a file of the folder, whose name ends in ``log``."""
+        return self.start_program(sys.executable, *arguments, log=log, **environment)
 
-    def start_program(self, *command: str, **environment: str) -> subprocess.Popen[bytes]:
+    def start_program(self, *command: str, log: str = "", **environment: str) -> subprocess.Popen[bytes]:
         """The same for any program."""
         number = len(self._processes)
-        with (self.folder / f"stderr-{number}").open("wb") as stderr:
+        with (self.folder / f"stderr-{number}-{log}".rstrip("-")).open("wb") as stderr:
             process = subprocess.Popen(
                 command,
                 cwd=ROOT,
@@ -85,12 +88,12 @@ class Scene:
         self._guards.append(guard(process.pid, grace=1))
         return process
 
-    def talk_to(self, *arguments: str) -> "subprocess.Popen[str]":
+    def talk_to(self, *arguments: str, **environment: str) -> "subprocess.Popen[str]":
         """``python ARGUMENTS``, with pipes to its standard input and from its output."""
         process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=ROOT,
-            env=self.environment(),
+            env=self.environment(**environment),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -90,6 +90,11 @@ class DatabaseServer:
     ) -> None:
         self.destroy()
 
+    @property
+    def running(self) -> bool:
+        """Whether it was started, and not stopped or killed since."""
+        return self._server is not None
+
     def start(self, timeout: float = STARTING) -> None:
         """Starts the server, with the data of its last run, and waits until it can be used."""
         assert self._server is None, "already started"

@@ -22,12 +22,14 @@ import os
 import pwd
 import shutil
 import signal
+import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
 from tests.database import Database, DatabaseServer
 from tests.drivers import driver
+from tests.waiting import STARTING, eventually
 
 OWNER = "postroom"  # the server's first user; loopback needs no password
 CHOSEN = os.environ.get("POSTROOM_TEST_POSTGRES") or None
@@ -51,14 +53,16 @@ def installed() -> bool:
 
 
 class Postgres(DatabaseServer):
-    """The server. See DatabaseServer. ``options``: lines of postgresql.conf, such as ``wal_level=logical``."""
+    """The server. See DatabaseServer. ``options``: lines of postgresql.conf, such as ``wal_level=logical``.
+    ``epoch``: its transaction ids begin at this multiple of 2**32."""
 
     kind = "postgres"
     _stop = signal.SIGINT
     _quit = signal.SIGQUIT
 
-    def __init__(self, *options: str, fsync: bool = False) -> None:
+    def __init__(self, *options: str, fsync: bool = False, epoch: int = 0) -> None:
         self._options = options
+        self._epoch = epoch
         super().__init__(fsync)
 
     def create(self, name: str, template: str = "template1") -> Database:
@@ -96,6 +100,33 @@ class Postgres(DatabaseServer):
         with self._connect(database, autocommit=True) as connection:
             connection.execute(statement)
 
+    def value(self, query: str, database: str = "postgres") -> Any:
+        """The single value that a query returns."""
+        with self._connect(database, autocommit=True) as connection:
+            ((value,),) = connection.execute(query).fetchall()
+        return value
+
+    def dump(self, database: str) -> bytes:
+        """What ``pg_dump`` writes."""
+        return self._client("pg_dump", self.address(database))
+
+    def restore(self, database: str, dump: bytes) -> None:
+        """Creates a database from a dump."""
+        self.create(database)
+        self._client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), given=dump)
+
+    def set_sequences_from_rows(self, database: str) -> None:
+        """Sets each identity column's sequence to the highest number in its table, as is usual after a move by
+        logical replication."""
+        with self._connect(database, autocommit=True) as connection:
+            columns = connection.execute(
+                "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid"
+                " WHERE attidentity <> '' AND relkind = 'r'"
+            )
+            for table, column in columns.fetchall():
+                sequence = f"pg_get_serial_sequence('{table}', '{column}')"
+                connection.execute(f"SELECT setval({sequence}, coalesce(max({column}), 1)) FROM {table}")
+
     def crash(self) -> None:
         """SIGKILL to one process of the server, which then ends all connections and recovers by itself."""
         with self._connect("postgres") as connection:
@@ -114,6 +145,15 @@ class Postgres(DatabaseServer):
                 "--no-sync",
             ]
         )
+        if self._epoch:
+            self._run([self._program("pg_resetwal"), f"--epoch={self._epoch}", f"{self.folder}/data"])
+
+    def _client(self, program: str, *arguments: str, given: bytes = b"") -> bytes:
+        done = subprocess.run(
+            [self._program(program), *arguments], input=given, capture_output=True, timeout=STARTING
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout
 
     def _own_folder(self) -> None:
         user = self._user()
@@ -175,6 +215,11 @@ class Replica(Postgres):
     def __init__(self, primary: Postgres, *options: str, fsync: bool = False) -> None:
         self._primary = primary
         super().__init__(*options, fsync=fsync)
+
+    def catch_up(self) -> None:
+        """Returns when it has all that the primary has written so far."""
+        written = self._primary.value("SELECT pg_current_wal_flush_lsn()")
+        eventually(lambda: self.value(f"SELECT pg_last_wal_receive_lsn() >= '{written}'"), self.log)
 
     def cut_off(self) -> None:
         """From now on it hears nothing of the primary."""

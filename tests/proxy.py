@@ -31,7 +31,7 @@ class Proxy:
 
     def __init__(self, target: int, tls: ssl.SSLContext | None = None) -> None:
         self.up, self.down = Way(), Way()
-        self._target = target
+        self._target: int | None = target
         self._pairs: set[_Pair] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
@@ -46,6 +46,11 @@ class Proxy:
     def cut(self) -> None:
         """Resets all connections. New ones are accepted at once."""
         self._wait(self._reset(list(self._pairs)))
+
+    def redirect(self, target: int | None) -> None:
+        """Resets all connections. New ones lead to this port, or are refused if it is None."""
+        self._target = target
+        self.cut()
 
     def hold(self) -> None:
         """From now on nothing passes, in either direction, though connections stay and new ones are accepted."""
@@ -64,7 +69,8 @@ class Proxy:
     def close(self) -> None:
         """Resets all connections and takes no more."""
         self._loop.call_soon_threadsafe(self._server.close)
-        self.cut()
+        self.redirect(None)
+        self._wait(self._finish())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
@@ -77,11 +83,20 @@ class Proxy:
             pair.reset()
         await asyncio.gather(*(pair.ended for pair in pairs), return_exceptions=True)
 
+    async def _finish(self) -> None:
+        """Lets the connections that are just being accepted end."""
+        if others := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(others, timeout=1)
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            far = await asyncio.open_connection("127.0.0.1", self._target)
-        except OSError:
+        target, far = self._target, None
+        if target is not None:
+            with contextlib.suppress(OSError):
+                far = await asyncio.open_connection("127.0.0.1", target)
+        if far is None or target != self._target:  # or redirected meanwhile
             _reset(writer)
+            if far is not None:
+                _reset(far[1])
             return
         pair = _Pair((reader, writer), far)
         self._pairs.add(pair)

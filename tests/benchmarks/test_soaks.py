@@ -4,11 +4,13 @@ import importlib
 from types import ModuleType
 
 import pytest
-from benchmarks.__main__ import DATABASES, ON_EACH_BROKER, ON_SERVERS, SOAKS
+from benchmarks.__main__ import DATABASES, ON_EACH_BROKER, ON_SERVERS
+from benchmarks.__main__ import SOAKS as ALL_SOAKS
 from benchmarks.result import Result
 
 pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 
+SOAKS = [case for case in ALL_SOAKS if case != "chaos"]  # see test_chaos.py
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
 ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "sqlite-kill", "broker-away", "live-hostile", "mail-in")]
 OF_RABBITMQ = [

@@ -1,0 +1,11 @@
+"""Random workloads under random faults, in many short rounds. Each round has its own seed.
+
+Held if the history of every round keeps the promises of docs/concepts.md.
+
+    rounds                     the entry point
+    plan, workloads, faults    what a seed draws
+    round, stage, app          play it with real servers and processes
+    history                    what they record
+    checker, reasons, events   hold the history against the promises
+    report                     describes a failure
+"""

@@ -1,0 +1,69 @@
+"""Creates the tables. Then it answers each line of its input with the ``State`` of the database and the broker."""
+
+import sys
+import time
+from collections import Counter
+
+import django
+import msgspec
+from django.core.management import call_command
+from django.db import Error, connection
+
+from benchmarks.apps.record import folder
+from benchmarks.soaks.chaos.history import History, Publish, State
+from postroom import event_status, queue_figures
+from postroom.errors import PostroomError
+
+django.setup()
+
+from . import workers  # noqa: E402, F401 - event_status must know which workers keep results
+from .commands import CommandFailedError, dead_letters  # noqa: E402
+from .models import Committed, Effect  # noqa: E402
+from .queues import PLAN, QUEUES  # noqa: E402
+
+
+def main() -> None:
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    connection.close()
+    print("ready", flush=True)
+    for line in sys.stdin:
+        print(msgspec.json.encode(look_again_and_again(line.strip() == "results")).decode(), flush=True)
+
+
+def look_again_and_again(results: bool) -> State:
+    """The first attempts may meet connections that a fault has ended, or a broker that is still recovering."""
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            return look(results)
+        except (Error, PostroomError, CommandFailedError) as error:
+            if time.monotonic() > deadline:
+                return State(time.monotonic(), left={f"the state cannot be read: {error!r}": 1})
+            connection.close()
+            time.sleep(1)
+
+
+def look(results: bool) -> State:
+    state = State(time.monotonic())
+    # In the order in which an event passes them, so that none is missed.
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM postroom_outbox")
+        ((left,),) = cursor.fetchall()
+    counts = {"in the outbox": left}
+    for queue, figures in queue_figures(*QUEUES).items():
+        counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
+        state.dead += dead_letters(queue) if figures.dead else []
+    state.left = {what: count for what, count in counts.items() if count}
+    state.committed = set(Committed.objects.values_list("event", flat=True))
+    state.effects = dict(Counter(Effect.objects.values_list("event", flat=True)))
+    kept = {workload.queue for workload in PLAN.workloads if workload.keep_results}
+    ended = {*state.effects, *(letter.id for letter in state.dead)}
+    for each in History(folder()).read() if results else []:
+        if isinstance(each, Publish) and each.queue in kept and each.event in ended:
+            status = event_status(QUEUES[each.queue], each.event)
+            state.results[each.event] = (status.state, status.result)
+    return state
+
+
+if __name__ == "__main__":
+    main()

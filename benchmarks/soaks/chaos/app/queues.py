@@ -1,0 +1,47 @@
+"""The queues of the round's plan."""
+
+import os
+import time
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+import postroom
+from benchmarks.apps.record import folder
+from benchmarks.soaks.chaos import history, plan
+from postroom import Queue
+
+NODE = os.environ["CHAOS_NODE"]
+PLAN = msgspec.json.decode((folder() / plan.FILE).read_bytes(), type=plan.Plan)
+
+
+class Job(Struct):
+    """It takes ``work`` seconds. Until it is requeued, ``failures`` attempts fail, or it ``buries`` itself."""
+
+    key: str
+    work: float
+    failures: int = 0
+    buries: bool = False
+
+
+def repaired(event: str) -> Path:
+    """The file that exists once the event has been requeued."""
+    return folder() / f"repaired-{event}"
+
+
+QUEUES = {
+    workload.queue: Queue(
+        workload.queue,
+        Job,
+        max_attempts=workload.max_attempts,
+        backoff=0.3,
+        order_by="key" if workload.ordered else None,
+        limit=workload.limit,
+        limit_by="key" if workload.limit_by_key else None,
+        unique_by="key" if workload.unique else None,
+    )
+    for workload in PLAN.workloads
+}
+
+history.write(history.Started(time.monotonic(), NODE, str(Path(postroom.__file__).parent)))

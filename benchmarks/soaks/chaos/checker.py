@@ -1,0 +1,243 @@
+"""Holds a history against the promises of docs/concepts.md. It is a pure function, with one rule for each promise."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from msgspec import Struct
+
+from . import reasons
+from .events import Event, Round, Run
+from .history import Record, result_of
+from .plan import Plan
+
+CLOCKS = 0.05
+"""Seconds by which the broker's wall clock may drift from the monotonic one during a delay."""
+
+
+class Violation(Struct):
+    rule: str
+    text: str
+    events: list[str]
+
+
+Findings = Iterator[tuple[str, list[Event]]]
+
+
+def check(plan: Plan, records: Sequence[Record]) -> list[Violation]:
+    """``records`` must contain the final ``State``."""
+    round = Round(plan, records)
+    return [
+        Violation(rule.__name__, text, [event.id for event in events])
+        for rule in RULES
+        for text, events in rule(round)
+    ]
+
+
+def is_complete(plan: Plan, records: Sequence[Record]) -> bool:
+    """Whether every event that must have an outcome has one."""
+    return not any(lost(Round(plan, records)))
+
+
+def lost(round: Round) -> Findings:
+    """Every committed publish has its effect, or is a visible dead letter."""
+    for workload in round.plan.workloads:
+        for events in round.by_key(workload):
+            for event in events:
+                if not _exists(round, event) or event.effects or event.letters or event.may_be_cancelled:
+                    continue
+                if not (workload.unique and any(_replaces(other, event) for other in events)):
+                    yield "it was committed, but has no effect and is no dead letter", [event]
+
+
+def phantom(round: Round) -> Findings:
+    """A publish that was rolled back or refused does not run."""
+    for event in round.events:
+        undone = event.outcome in ("rolled back", "refused") or (
+            event.publish.transaction and event.id not in round.state.committed and not _is_rewound(round, event)
+        )
+        if undone and (event.runs or event.letters or event.effects):
+            yield "it was never committed, but was delivered", [event]
+
+
+def buried(round: Round) -> Findings:
+    """An event becomes a dead letter only by its own failures, and the letter says why."""
+    for event in round.events:
+        failed = any(_is_last_failure(event, run) for run in event.runs)
+        for letter in event.letters:
+            if not letter.reason:
+                yield "its dead letter gives no reason", [event]
+            elif not failed and not 0 < letter.crashes <= len(reasons.for_a_crash(round, event)):
+                how = "had attempts left" if event.runs else "never ran"
+                yield f"it {how}, but was buried: {letter.reason}", [event]
+
+
+def attempts(round: Round) -> Findings:
+    """Only failures and crashes count as attempts, and there are no more than ``max_attempts``."""
+    for event in round.events:
+        for run in event.runs:
+            failures = sum(other.outcome == "failed" and other.at < run.at for other in event.runs)
+            if run.attempt > event.workload.max_attempts:
+                yield f"it had attempt {run.attempt} of {event.workload.max_attempts}", [event]
+                break
+            if run.attempt > 1 + failures and run.attempt > 1 + failures + len(reasons.for_a_crash(round, event)):
+                yield f"it had attempt {run.attempt} after {failures} failures", [event]
+                break
+
+
+def duplicate(round: Round) -> Findings:
+    """Every second run that is not a retry has a documented reason, and one fault explains one of them."""
+    for event in round.events:
+        runs = [run for run in event.runs if run.outcome not in ("skipped", "postponed")]
+        repeats: Counter[int] = Counter()
+        for place, run in enumerate(runs):
+            if place == 0 or _is_retry(run, runs[:place]):
+                continue
+            repeats[run.attempt] += 1
+            causes = [*reasons.for_a_duplicate(round, event), *event.requeues]
+            if repeats[run.attempt] > sum(cause.at < run.at for cause in causes):
+                yield "it ran again without a documented reason", [event]
+                break
+
+
+def once(round: Round) -> Findings:
+    """A worker with ``once=True`` has its effect once."""
+    for event in round.events:
+        if event.workload.once and event.effects > 1:
+            yield f"it has its effect {event.effects} times", [event]
+
+
+def order(round: Round) -> Findings:
+    """With ``order_by``, an event begins only after the earlier ones of its key have ended for good."""
+    for workload in round.plan.workloads:
+        for events in round.by_key(workload) if workload.ordered else []:
+            for place, later in enumerate(events):
+                for earlier in events[:place] if later.runs else []:
+                    if _precedes(round, earlier, later) and not _has_ended(earlier, later.runs[0].at):
+                        yield "the second began before the first had ended", [earlier, later]
+                        break
+
+
+def limit(round: Round) -> Findings:
+    """No more events of a key run at the same time than ``limit``, ``order_by`` or ``unique_by`` allow."""
+    for workload in round.plan.workloads:
+        most = workload.limit or int(workload.ordered or workload.unique)
+        for events in round.by_key(workload) if most else []:
+            running: list[tuple[Event, Run]] = []
+            for event, run in sorted(((e, r) for e in events for r in e.runs), key=lambda pair: pair[1].at):
+                running = [*(pair for pair in running if pair[1].until > run.at), (event, run)]
+                if len(running) > most:
+                    counted = [e for e, r in running if not reasons.for_an_overlap(round, e, r, run.at)]
+                    if len(counted) > most:
+                        yield f"{len(counted)} ran at the same time, and {most} may", counted
+
+
+def early(round: Round) -> Findings:
+    """A delayed event does not run before it is due."""
+    for event in round.events:
+        if event.runs and (ahead := event.publish.at + event.publish.delay - event.runs[0].at) > CLOCKS:
+            yield f"it ran {ahead:.2f} s early", [event]
+
+
+def cancel(round: Round) -> Findings:
+    """An event for which ``cancel_event`` returned True does not run."""
+    for event in round.events:
+        if event.cancel is None or event.cancelled is None or not event.cancelled.answer:
+            continue
+        if reasons.is_rewound(round, event.cancel.at, event.cancelled.at):
+            continue
+        if event.workload.once:
+            if event.effects:
+                yield "it was cancelled, but has its effect", [event]
+            continue
+        ran = any(run.at > event.cancelled.at or run.outcome == "done" for run in event.runs)
+        if ran and not reasons.for_a_second_copy(round, event, event.cancelled.at):
+            yield "it was cancelled, but ran", [event]
+
+
+def result(round: Round) -> Findings:
+    """With ``keep_results``, ``event_status`` knows what the worker returned, or that the event is dead."""
+    for event in round.events:
+        if event.workload.keep_results and _exists(round, event) and not event.may_be_cancelled:
+            right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
+            status = round.state.results.get(event.id)
+            if right and status not in right:
+                yield f"its status is {status}, not {right[0]}", [event]
+
+
+def left(round: Round) -> Findings:
+    """In the end nothing is left in the queues, the outbox and the broker's tables."""
+    if round.state.left:
+        yield ", ".join(f"{what}: {count}" for what, count in round.state.left.items()), []
+
+
+def process(round: Round) -> Findings:
+    """Processes survive the faults of others, go on by themselves, and stop gracefully."""
+    for trouble in round.troubles:
+        yield f"{trouble.node} {trouble.what}", []
+
+
+RULES: tuple[Callable[[Round], Findings], ...] = (
+    lost,
+    phantom,
+    buried,
+    attempts,
+    duplicate,
+    once,
+    order,
+    limit,
+    early,
+    cancel,
+    result,
+    left,
+    process,
+)
+
+
+def _exists(round: Round, event: Event) -> bool:
+    """Whether the event was certainly committed, and no failover has undone that."""
+    return event.id in round.state.committed or (event.outcome == "committed" and not _is_rewound(round, event))
+
+
+def _is_rewound(round: Round, event: Event) -> bool:
+    return reasons.is_rewound(round, event.publish.at, event.answer.at if event.answer else float("inf"))
+
+
+def _replaces(other: Event, event: Event) -> bool:
+    """Whether, with ``unique_by``, another event of the key has run in the place of this one."""
+    if other.runs:
+        return bool(other.effects or other.letters) and other.runs[-1].at > event.publish.at
+    return bool(other.letters) and (other.answer is None or other.answer.at > event.publish.at)
+
+
+def _is_last_failure(event: Event, run: Run) -> bool:
+    return run.outcome == "buried" or (run.outcome == "failed" and run.attempt >= event.workload.max_attempts)
+
+
+def _is_retry(run: Run, before: list[Run]) -> bool:
+    """Whether this is the first run of its attempt, and the attempt before it has failed."""
+    return all(other.attempt != run.attempt for other in before) and any(
+        other.attempt == run.attempt - 1 and other.outcome == "failed" for other in before
+    )
+
+
+def _precedes(round: Round, earlier: Event, later: Event) -> bool:
+    """Whether the two have an order. A publish outside a transaction may overtake what waits in the outbox."""
+    first, second = earlier.publish, later.publish
+    if earlier.answer is None or earlier.outcome != "committed" or not _exists(round, earlier):
+        return False
+    if first.transaction and not second.transaction and not round.plan.shared:
+        return False
+    return earlier.answer.at < second.at or first.node == second.node
+
+
+def _has_ended(event: Event, moment: float) -> bool:
+    """Whether later events of its key need not wait for this one any more."""
+    if event.may_be_cancelled or any(run.at < moment and _is_final(event, run) for run in event.runs):
+        return True
+    # A crash has made it a dead letter, at a time that the history does not show.
+    requeued = min((requeue.at for requeue in event.requeues), default=float("inf"))
+    return bool(event.letters or event.requeues) and not any(moment < run.at < requeued for run in event.runs)
+
+
+def _is_final(event: Event, run: Run) -> bool:
+    return run.outcome in ("done", "skipped") or _is_last_failure(event, run)

@@ -1,0 +1,271 @@
+"""The faults. Each is a function that causes it, repairs what an operator would repair, and records its harm.
+
+Faults of one track follow one another. Those of different tracks overlap.
+"""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable
+from random import Random
+from typing import Literal
+
+from msgspec import Struct
+from tests.postgres import Postgres, Replica
+
+from benchmarks.scene import executors_of, kill
+
+from .history import Harm
+from .plan import Plan, Step
+from .stage import EPOCH, Stage
+
+SPAN = 8.0
+"""Faults are due within so many seconds of the round's start."""
+BEYOND_THE_LEASE = 40.0
+
+Cause = Callable[[Stage, Random], None]
+Track = Literal["processes", "network", "servers"]
+
+
+class Kind(Struct):
+    cause: Cause
+    track: Track
+    weight: float
+    applies: Callable[[Plan], object]
+
+
+FAULTS: dict[str, Kind] = {}
+
+
+def fault(
+    track: Track, weight: float, applies: Callable[[Plan], object] = lambda _: True
+) -> Callable[[Cause], Cause]:
+    """Adds a fault to those that are drawn for the plans to which it ``applies``."""
+
+    def add(cause: Cause) -> Cause:
+        FAULTS[cause.__name__] = Kind(cause, track, weight, applies)
+        return cause
+
+    return add
+
+
+def draw(plan: Plan) -> list[Step]:
+    """The faults of a round. One round in seven has none."""
+    chance = Random(f"{plan.seed} {plan.broker} faults")
+    weights = {name: kind.weight for name, kind in FAULTS.items() if kind.applies(plan)}
+    names = chance.choices(list(weights), list(weights.values()), k=chance.choice((0, 1, 1, 2, 3, 4, 6)))
+    times = sorted(round(chance.uniform(0.5, SPAN), 1) for _ in names)
+    return [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
+
+
+def _has_server(plan: Plan) -> bool:
+    return plan.broker != "sqlite"
+
+
+def _is_shared(plan: Plan) -> bool:
+    return plan.shared
+
+
+def _a_while(chance: Random) -> None:
+    time.sleep(chance.choice((0.2, 1.0, 2.0, 5.0)))
+
+
+def _signal(pids: list[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+# Processes
+
+
+@fault("processes", 3)
+def kill_consumer(stage: Stage, chance: Random) -> None:
+    _kill(stage, chance.choice(stage.plan.consumers), chance)
+
+
+@fault("processes", 2)
+def kill_publisher(stage: Stage, chance: Random) -> None:
+    _kill(stage, chance.choice(stage.plan.publishers), chance)
+
+
+@fault("processes", 1, lambda plan: plan.relays)
+def kill_relay(stage: Stage, chance: Random) -> None:
+    _kill(stage, chance.choice(stage.plan.relays), chance)
+
+
+def _kill(stage: Stage, node: str, chance: Random) -> None:
+    with stage.harming(Harm.KILL, [node]):
+        stage.kill(node)
+    time.sleep(chance.choice((0, 0, 2)))
+    stage.start(node)
+
+
+@fault("processes", 3)
+def kill_executor(stage: Stage, chance: Random) -> None:
+    node = chance.choice(stage.plan.consumers)
+    if executors := executors_of(stage.pid(node)):
+        pid = chance.choice(executors)
+        with stage.harming(Harm.KILL_EXECUTOR, [node], pid):
+            kill(pid)
+
+
+@fault("processes", 3)
+def freeze(stage: Stage, chance: Random) -> None:
+    """SIGSTOP to any process, for less than any timeout."""
+    node = chance.choice(stage.plan.nodes)
+    own, executors = [stage.pid(node)], executors_of(stage.pid(node))
+    pids = chance.choice((own, executors or own, own + executors))
+    with stage.harming(Harm.STALL, [node]):
+        _signal(pids, signal.SIGSTOP)
+        _a_while(chance)
+        _signal(pids, signal.SIGCONT)
+
+
+@fault("processes", 0.3)
+def freeze_beyond_the_lease(stage: Stage, chance: Random) -> None:
+    node = chance.choice(stage.plan.consumers)
+    pids = [stage.pid(node), *chance.choice(([], executors_of(stage.pid(node))))]
+    with stage.harming(Harm.EXPIRE, [node]):
+        _signal(pids, signal.SIGSTOP)
+        time.sleep(BEYOND_THE_LEASE)
+        _signal(pids, signal.SIGCONT)
+
+
+@fault("processes", 2)
+def deploy(stage: Stage, chance: Random) -> None:
+    """A rolling, graceful restart of consumers and relays."""
+    for node in stage.plan.consumers + stage.plan.relays:
+        with stage.harming(Harm.STOP, [node]):
+            stage.stop(node)
+        stage.start(node)
+
+
+# The network between the nodes and the broker
+
+
+def _some_nodes(stage: Stage, chance: Random) -> list[str]:
+    plan = stage.plan
+    return chance.choice(([chance.choice(plan.consumers)], [chance.choice(plan.nodes)], plan.nodes))
+
+
+@fault("network", 3, _has_server)
+def cut_connections(stage: Stage, chance: Random) -> None:
+    nodes = _some_nodes(stage, chance)
+    with stage.harming(Harm.DISCONNECT, nodes):
+        for node in nodes:
+            stage.links[node].cut()
+
+
+@fault("network", 2, _has_server)
+def silence_connections(stage: Stage, chance: Random) -> None:
+    """Nothing passes, in one direction or in both. Then the connections go on, or are reset."""
+    nodes = _some_nodes(stage, chance)
+    links = [stage.links[node] for node in nodes]
+    up, down = chance.choice(((True, True), (True, False), (False, True)))
+    with stage.harming(Harm.DISCONNECT, nodes):
+        for link in links:
+            link.up.held, link.down.held = up, down
+        time.sleep(chance.choices((1.0, 5.0, BEYOND_THE_LEASE), (5, 5, 1))[0])
+        reset = chance.random() < 0.5
+        for link in links:
+            if reset:
+                link.cut()
+            link.up.held = link.down.held = False
+
+
+@fault("network", 1, _has_server)
+def delay_connections(stage: Stage, chance: Random) -> None:
+    nodes = _some_nodes(stage, chance)
+    ways = [way for node in nodes for way in (stage.links[node].up, stage.links[node].down)]
+    latency = chance.choice((0.02, 0.15))
+    with stage.harming(Harm.STALL, nodes):
+        for way in ways:
+            way.latency = latency
+        time.sleep(4)
+        for way in ways:
+            way.latency = 0.0
+
+
+# Servers
+
+
+@fault("servers", 2, _has_server)
+def crash_broker(stage: Stage, chance: Random) -> None:
+    with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
+        stage.server.kill()
+        time.sleep(chance.choice((0, 2)))
+        stage.server.start()
+
+
+@fault("servers", 1.5, _has_server)
+def restart_broker(stage: Stage, chance: Random) -> None:
+    with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
+        stage.server.restart()
+
+
+@fault("servers", 3, lambda plan: plan.database != "sqlite" and not plan.shared)
+def crash_database(stage: Stage, chance: Random) -> None:
+    """The application's database, where that is not the broker."""
+    with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
+        stage.database_server.kill()
+        stage.database_server.start()
+
+
+@fault("servers", 3, lambda plan: plan.pooled)
+def crash_pooler(stage: Stage, chance: Random) -> None:
+    with stage.harming(Harm.DISCONNECT, stage.plan.pooled):
+        stage.pooler.kill()
+        stage.pooler.start()
+
+
+@fault("servers", 3, _is_shared)
+def fail_over(stage: Stage, chance: Random) -> None:
+    """A replica takes over that lacks the last moments."""
+    replica = stage.keep(Replica(stage.server))
+    with stage.harming(Harm.REWIND, stage.plan.nodes):
+        replica.catch_up()
+        replica.cut_off()
+        time.sleep(chance.choice((0.3, 1.0, 3.0)))
+        stage.server.kill()
+        replica.promote()
+        stage.switch_to(replica)
+
+
+@fault("servers", 1, _is_shared)
+def restore_backup(stage: Stage, chance: Random) -> None:
+    """A dump is taken under load, and restored into another cluster a little later."""
+    other = _other_cluster(stage, chance)
+    with stage.harming(Harm.REWIND, stage.plan.nodes):
+        other.restore(stage.name, stage.server.dump(stage.name))
+        _a_while(chance)
+        stage.switch_to(other)
+
+
+@fault("servers", 1.5, _is_shared)
+def move(stage: Stage, chance: Random) -> None:
+    """Clients are locked out, and the database is dumped and restored into another cluster."""
+    _move(stage, chance, lambda _: None)
+
+
+@fault("servers", 1.5, _is_shared)
+def cut_over(stage: Stage, chance: Random) -> None:
+    """A move by logical replication, which copies rows but not sequences. Its usual last step sets each sequence to
+    the highest number in its table, and a queue's table may be empty."""
+    _move(stage, chance, lambda other: other.set_sequences_from_rows(stage.name))
+
+
+def _move(stage: Stage, chance: Random, finish: Callable[[Postgres], None]) -> None:
+    other = _other_cluster(stage, chance)
+    with stage.consumers_stopped() if chance.random() < 0.5 else contextlib.nullcontext():  # noqa: SIM117
+        with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
+            stage.lock_out()
+            other.restore(stage.name, stage.server.dump(stage.name))
+            finish(other)
+            stage.switch_to(other)
+
+
+def _other_cluster(stage: Stage, chance: Random) -> Postgres:
+    """A new cluster, whose transaction ids are lower or higher than those of the round's first one."""
+    return stage.keep(Postgres(epoch=EPOCH + chance.choice((-1, -1, 1))))

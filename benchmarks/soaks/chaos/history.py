@@ -1,0 +1,175 @@
+"""The history of a round: what its processes did, the faults, and the state in which it ended.
+
+Every process appends its records to one file, so no failover can erase them. Times are ``time.monotonic()``, which
+all processes of a machine share. A *node* is the role of a process, such as ``consumer-1``, which its replacement
+takes over.
+"""
+
+import enum
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec import Struct, field
+from tests.written import whole_lines
+
+from benchmarks.apps.record import record
+
+
+class Entry(Struct, tag=True, omit_defaults=True):
+    at: float
+
+
+class Started(Entry):
+    """A process has loaded the application, and Postroom from the folder ``product``."""
+
+    node: str
+    product: str
+
+
+class Publish(Entry):
+    """Recorded before the call. Without an ``Answer``, the publisher was killed and the outcome is unknown."""
+
+    event: str
+    node: str
+    queue: str
+    key: str = ""
+    delay: float = 0.0
+    urgent: bool = False
+    transaction: bool = False
+
+
+class Answer(Entry):
+    """The outcome of a publish, or of its transaction. ``refused`` is ``NotPublished``."""
+
+    event: str
+    outcome: Literal["committed", "rolled back", "refused", "unknown"]
+    error: str = ""
+
+
+class Cancel(Entry):
+    """Recorded before the call of ``cancel_event``."""
+
+    event: str
+
+
+class Cancelled(Entry):
+    """What ``cancel_event`` returned."""
+
+    event: str
+    answer: bool | None
+
+
+class Requeue(Entry):
+    """Recorded before ``postroom dead requeue``."""
+
+    event: str
+
+
+class Began(Entry):
+    """A worker began a run of the event, in the executor ``pid``."""
+
+    event: str
+    run: str
+    node: str
+    pid: int
+    attempt: int
+
+
+class Alive(Entry):
+    """The run is still going on. A run that is killed has lasted at least until the last of these."""
+
+    run: str
+
+
+class Ended(Entry):
+    """``postponed``: it raised ``Retry``, which is no attempt. ``skipped``: ``once=True`` knew the event and did not
+    call the worker. ``aborted``: Postroom interrupted it."""
+
+    run: str
+    outcome: Literal["done", "failed", "buried", "postponed", "skipped", "aborted"]
+    error: str = ""
+
+
+class Harm(enum.Enum):
+    """What a fault does, in the terms of docs/concepts.md. The checker knows only these, not the faults."""
+
+    KILL = "kills the process of a node"
+    KILL_EXECUTOR = "kills an executor"
+    STOP = "stops a process gracefully"
+    STALL = "delays a node, for less than any timeout"
+    EXPIRE = "freezes a consumer for longer than its lease"
+    DISCONNECT = "ends connections, or may end them"
+    REWIND = "replaces the database by a copy that lacks what was committed since the fault began"
+
+
+class Fault(Entry):
+    """A fault that has harmed ``nodes`` from ``at`` to ``until``. ``pid``: the executor that it has killed."""
+
+    until: float
+    name: str
+    harm: Harm
+    nodes: list[str]
+    pid: int = 0
+
+
+class Trouble(Entry):
+    """A process ended by itself, did not stop properly, or did not get back to work."""
+
+    node: str
+    what: str
+
+
+class Letter(Struct):
+    """A dead letter, as ``postroom dead list --json`` shows it."""
+
+    id: str
+    reason: str
+    attempts: int = 0
+    crashes: int = 0
+
+
+class State(Entry):
+    """What the database and the broker hold.
+
+    ``committed``: the events whose publishers' rows exist, which were written in the same transactions. ``effects``:
+    how many rows the workers wrote for each event. ``results``: the state and result that ``event_status`` returns.
+    ``left``: everything that is not empty, and its size."""
+
+    committed: set[str] = field(default_factory=set)
+    effects: dict[str, int] = field(default_factory=dict)
+    dead: list[Letter] = field(default_factory=list)
+    results: dict[str, tuple[str, str | None]] = field(default_factory=dict)
+    left: dict[str, int] = field(default_factory=dict)
+
+
+Record = Started | Publish | Answer | Cancel | Cancelled | Requeue | Began | Alive | Ended | Fault | Trouble | State
+FILE = "history"
+_decoder = msgspec.json.Decoder(Record)
+
+
+def write(entry: Record) -> None:
+    """Appends a record, in a process of the application."""
+    record(msgspec.json.encode(entry).decode(), FILE)
+
+
+class History:
+    """The file, for the process that runs the round."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / FILE
+        self._records: list[Record] = []
+
+    def write(self, entry: Record) -> None:
+        with self._path.open("ab", buffering=0) as file:
+            file.write(msgspec.json.encode(entry) + b"\n")
+
+    def read(self) -> list[Record]:
+        """All records so far."""
+        self._records += map(_decoder.decode, whole_lines(self._path)[len(self._records) :])
+        return list(self._records)
+
+
+def result_of(event: str) -> str:
+    """What the worker returns for an event."""
+    return f"result of {event}"

@@ -1,0 +1,66 @@
+"""The plan of a round: its processes, workloads and faults. It depends only on the seed and the broker."""
+
+from random import Random
+
+from msgspec import Struct
+
+from .workloads import WORKLOADS, Workload
+
+FILE = "plan.json"
+
+
+class Step(Struct):
+    """A fault, ``at`` so many seconds into the round. It draws its victim and its duration from ``seed``."""
+
+    at: float
+    fault: str
+    seed: int
+
+
+class Plan(Struct):
+    """``database`` is the application's. ``pooled``: the nodes that connect through PgBouncer."""
+
+    seed: int
+    broker: str
+    database: str
+    workloads: list[Workload]
+    consumers: list[str]
+    publishers: list[str]
+    relays: list[str]
+    pooled: list[str]
+    steps: list[Step]
+
+    @property
+    def nodes(self) -> list[str]:
+        return self.consumers + self.publishers + self.relays
+
+    @property
+    def shared(self) -> bool:
+        """Whether the application's database is the broker. Otherwise transactions publish through the outbox."""
+        return (self.broker, self.database) == ("postgresql", "postgres")
+
+
+def draw(seed: int, broker: str) -> Plan:
+    """A plan without faults: ``faults.draw`` adds them."""
+    chance = Random(f"{seed} {broker}")
+    usual = "postgres" if broker == "postgresql" else "sqlite"
+    plan = Plan(
+        seed=seed,
+        broker=broker,
+        database=chance.choice([usual] * 9 + ["sqlite", "postgres", "mariadb"]),
+        workloads=[workload(chance) for workload in chance.sample(WORKLOADS, chance.choice((1, 2, 3, 4)))],
+        consumers=_nodes("consumer", chance.choice((1, 2, 2, 3))),
+        publishers=_nodes("publisher", chance.choice((1, 1, 2))),
+        relays=[],
+        pooled=[],
+        steps=[],
+    )
+    if not plan.shared:
+        plan.relays = _nodes("relay", chance.choice((1, 1, 2)))
+    if broker == "postgresql" and chance.random() < 0.2:
+        plan.pooled = sorted(chance.sample(plan.nodes, chance.randint(1, len(plan.nodes))))
+    return plan
+
+
+def _nodes(kind: str, count: int) -> list[str]:
+    return [f"{kind}-{number}" for number in range(1, count + 1)]

@@ -1,0 +1,63 @@
+"""What is printed about a round that has failed."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from .checker import Violation
+from .events import Event, Round
+from .history import Record
+from .plan import Plan
+
+SHOWN = 3
+"""Violations of each rule that are shown with their events."""
+
+
+def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], folder: Path) -> str:
+    round = Round(plan, records)
+    zero = min(each.at for each in records)
+    counts = Counter(each.rule for each in violations)
+    lines = [
+        f"FAILED: seed {plan.seed} on {plan.broker}: {dict(counts)}",
+        f"  repeat: {command(plan)}",
+        f"  logs and history: {folder}",
+        f"  database: {plan.database}; nodes: {' '.join(plan.nodes)}; behind PgBouncer: {plan.pooled or 'none'}",
+        *(f"  workload: {msgspec.json.encode(each).decode()}" for each in plan.workloads),
+    ]
+    for fault in sorted(round.faults, key=lambda fault: fault.at):
+        victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
+        times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
+        lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims}")
+    events = {event.id: event for event in round.events}
+    for rule in counts:
+        for violation in [each for each in violations if each.rule == rule][:SHOWN]:
+            lines.append(f"  {rule}: {violation.text}")
+            for name in dict.fromkeys(violation.events):
+                event = events[name]
+                lines.append(f"    {name}: {event.effects} effects, dead letters: {event.letters}")
+                lines += (f"      {at - zero:7.3f} {text}" for at, text in sorted(_story(event, zero)))
+    return "\n".join(lines)
+
+
+def command(plan: Plan) -> str:
+    """The command that plays this round again."""
+    return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed}"
+
+
+def _story(event: Event, zero: float) -> Iterator[tuple[float, str]]:
+    publish = event.publish
+    options = [f"key {publish.key}"] + [f"delay {publish.delay}"] * bool(publish.delay) + ["urgent"] * publish.urgent
+    options += ["in a transaction"] * publish.transaction
+    yield publish.at, f"{publish.node} publishes to {publish.queue}: {', '.join(options)}"
+    if event.answer:
+        yield event.answer.at, f"{event.answer.outcome} {event.answer.error}"
+    if event.cancel:
+        yield event.cancel.at, "cancel_event is called"
+    if event.cancelled:
+        yield event.cancelled.at, f"cancel_event returns {event.cancelled.answer}"
+    for requeue in event.requeues:
+        yield requeue.at, "it is requeued"
+    for run in event.runs:
+        yield run.at, f"attempt {run.attempt} on {run.node} (pid {run.pid}): {run.outcome} at {run.until - zero:.3f}"

@@ -1,0 +1,126 @@
+"""One round: starts the processes, causes the faults, and lets the queues drain.
+
+It waits for conditions, and gives up only when nothing has happened for a long time. So a slow machine makes a round
+longer, but does not change its verdict.
+"""
+
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+from tests.waiting import STARTING
+
+import postroom
+from benchmarks.scene import until
+
+from . import checker
+from .faults import FAULTS
+from .history import Answer, Began, Harm, Publish, Record, Started, State, Trouble
+from .plan import Plan, Step
+from .stage import Servers, Stage, current
+
+STUCK = 90.0
+"""Seconds without progress after which the round gives up: longer than a lease and the longest reconnect backoff."""
+LEAST = 4.0
+"""Seconds of load in a round without faults."""
+
+
+def play(plan: Plan, servers: Servers, folder: Path) -> list[Record]:
+    """Returns the history, which ends with the final ``State``."""
+    with Stage(plan, servers, folder) as stage:
+        stage.set_up()
+        for node in plan.nodes:
+            stage.start(node)
+        if _wait_for_load(stage):
+            _cause_faults(stage)
+            _wait_for_publishers(stage)
+        for node in plan.publishers:
+            stage.stop(node)
+        stage.history.write(_drain(stage))
+        return stage.history.read()
+
+
+def _wait_for_load(stage: Stage) -> bool:
+    """Until every node has started, and an event of every queue has begun."""
+
+    def at_work() -> bool:
+        records = stage.history.read()
+        started = [each for each in records if isinstance(each, Started)]
+        if others := {each.product for each in started} - {str(Path(postroom.__file__).parent)}:
+            raise RuntimeError(f"a process runs another Postroom than the one that is tested: {others}")
+        begun = {each.event for each in records if isinstance(each, Began)}
+        busy = {each.queue for each in records if isinstance(each, Publish) and each.event in begun}
+        return len(busy) == len(stage.plan.workloads) and {each.node for each in started} >= set(stage.plan.nodes)
+
+    if until(at_work, STARTING):
+        return True
+    stage.history.write(Trouble(time.monotonic(), "all", "did not begin to work"))
+    return False
+
+
+def _cause_faults(stage: Stage) -> None:
+    began = time.monotonic()
+    tracks: dict[str, list[Step]] = {}
+    for step in stage.plan.steps:
+        tracks.setdefault(FAULTS[step.fault].track, []).append(step)
+
+    def follow(track: str) -> None:
+        for step in tracks[track]:
+            time.sleep(max(0.0, began + step.at - time.monotonic()))
+            current.fault = step.fault
+            with stage.processes_lock if track == "processes" else contextlib.nullcontext():
+                FAULTS[step.fault].cause(stage, Random(step.seed))
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(follow, tracks))
+    time.sleep(max(0.0, began + LEAST - time.monotonic()))
+
+
+def _wait_for_publishers(stage: Stage) -> None:
+    """After the faults, every publisher must get further events confirmed."""
+    since = time.monotonic()
+
+    def idle() -> list[str]:
+        records = stage.history.read()
+        committed = {each.event for each in records if isinstance(each, Answer) and each.outcome == "committed"}
+        nodes = [
+            each.node for each in records if isinstance(each, Publish) and each.at > since and each.event in committed
+        ]
+        return [node for node in stage.plan.publishers if nodes.count(node) < 10]
+
+    if not until(lambda: not idle(), STUCK):
+        for node in idle():
+            stage.history.write(Trouble(time.monotonic(), node, "did not publish again after the faults"))
+
+
+def _drain(stage: Stage) -> State:
+    """Waits until all is done, stops consumers and relays, and returns what is left."""
+    nodes = stage.plan.consumers + stage.plan.relays
+    for restarts_left in (2, 1, 0):
+        drained = _wait_until_drained(stage)
+        for node in nodes:
+            with stage.harming(Harm.STOP, [node]):
+                stage.stop(node)
+        state = stage.look(results=True)
+        # RabbitMQ does not show delayed events, nor those in hand. So a duplicate may turn up after all seemed done.
+        if not (stage.plan.broker == "rabbitmq" and drained and state.left and restarts_left):
+            break
+        for node in nodes:
+            stage.start(node)
+    return state
+
+
+def _wait_until_drained(stage: Stage) -> bool:
+    began = progressed = time.monotonic()
+    seen = 0
+    while time.monotonic() < min(progressed + STUCK, began + 5 * STUCK):
+        state = stage.look()
+        records = stage.history.read()
+        if not state.left and (stage.plan.broker != "rabbitmq" or checker.is_complete(stage.plan, [*records, state])):
+            return True
+        if len(records) > seen:
+            seen, progressed = len(records), time.monotonic()
+        time.sleep(min(0.3 + (time.monotonic() - began) / 10, 3.0))
+    return False

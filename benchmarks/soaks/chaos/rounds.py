@@ -1,0 +1,71 @@
+"""Plays and checks one round after the other."""
+
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+
+import postroom
+from benchmarks.result import Result, progress
+
+from . import checker, faults, report
+from .history import Began, Publish
+from .plan import Plan, draw
+from .round import play
+from .stage import Servers
+
+SECONDS = 300.0
+MOST_FAILURES = 10
+
+
+def plan_of(seed: int, broker: str) -> Plan:
+    plan = draw(seed, broker)
+    plan.steps = faults.draw(plan)
+    return plan
+
+
+def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, seconds: float | None = None) -> Result:
+    """Begins rounds for so many ``seconds``, with ``seed`` and the seeds that follow it. A seed without seconds is
+    one round, and so is the short form. Ten failed rounds end the run."""
+    if seconds is None:
+        seconds = 0.0 if short or seed is not None else SECONDS
+    first = random.randrange(10**9) if seed is None else seed
+    deadline = time.monotonic() + seconds
+    counts: Counter[str] = Counter()
+    caused: Counter[str] = Counter()
+    failed: dict[int, list[str]] = {}
+    with Servers() as servers:
+        while not counts or (time.monotonic() < deadline and len(failed) < MOST_FAILURES):
+            plan = plan_of(first + counts["rounds"], broker)
+            caused.update(step.fault for step in plan.steps)
+            if broken := _round(plan, servers, counts):
+                failed[plan.seed] = broken
+    result = Result(f"chaos-{broker}")
+    result.note(product=str(Path(postroom.__file__).parent), first_seed=first, **counts)
+    result.note(faults=dict(caused), failed_seeds=failed)
+    result.at_most("failed_rounds", len(failed), 0)
+    return result
+
+
+def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
+    """Plays and checks a round, and returns the rules that it has broken. Its folder is kept unless it has passed."""
+    queues = " ".join(workload.queue for workload in plan.workloads)
+    progress(f"seed {plan.seed}: {queues}; {' '.join(step.fault for step in plan.steps) or 'no fault'}")
+    folder = Path(tempfile.mkdtemp(prefix=f"postroom-chaos-{plan.seed}-"))
+    counts["rounds"] += 1
+    try:
+        records = play(plan, servers, folder)
+    except Exception as error:
+        error.add_note(f"The round could not be played. Logs: {folder}. Repeat: {report.command(plan)}")
+        raise
+    counts["events"] += sum(isinstance(each, Publish) for each in records)
+    counts["runs"] += sum(isinstance(each, Began) for each in records)
+    violations = checker.check(plan, records)
+    if violations:
+        print(report.failure(plan, records, violations, folder), file=sys.stderr, flush=True)
+    else:
+        shutil.rmtree(folder)
+    return sorted({violation.rule for violation in violations})

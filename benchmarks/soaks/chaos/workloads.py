@@ -1,0 +1,117 @@
+"""The workloads. Each draws one queue: how it is declared, and what publishers do with it."""
+
+from collections.abc import Callable
+from random import Random
+
+from msgspec import Struct
+
+
+class Workload(Struct, kw_only=True, omit_defaults=True):
+    queue: str
+
+    # The options of Queue and assign_queue. Order, limits and uniqueness refer to the key of an event.
+    max_attempts: int = 3
+    ordered: bool = False
+    limit: int | None = None
+    limit_by_key: bool = False
+    unique: bool = False
+    once: bool = False
+    keep_results: bool = False
+    concurrency: int = 1
+    processes: int = 1
+    prefetch: int | None = None
+
+    # Publishers draw from these: the keys, how many events they publish together, and the seconds that one takes.
+    keys: int = 1
+    together: tuple[int, ...] = (1, 1, 2, 4)
+    work: tuple[float, ...] = (0.0, 0.01, 0.05, 0.3)
+
+    # Probabilities.
+    transactions: float = 0.0
+    delayed: float = 0.0
+    urgent: float = 0.0
+    failing: float = 0.0
+    cancelled: float = 0.0
+
+
+def plain(chance: Random) -> Workload:
+    workload = _any(chance, "plain")
+    workload.delayed = chance.choice((0, 0.3))
+    workload.urgent = chance.choice((0, 0.3))
+    return workload
+
+
+def slow(chance: Random) -> Workload:
+    """Long jobs, so that every fault finds some of them running."""
+    workload = _any(chance, "slow")
+    workload.once = False  # on SQLite it would lock the database all the time
+    workload.concurrency = 8
+    workload.together, workload.work = (1,), (0.3, 1.0, 2.5)
+    return workload
+
+
+def once(chance: Random) -> Workload:
+    workload = _any(chance, "once")
+    workload.once = True
+    workload.delayed = chance.choice((0, 0.3))
+    workload.work = (0.0, 0.01, 0.05)
+    return workload
+
+
+def ordered(chance: Random) -> Workload:
+    workload = _any(chance, "ordered")
+    workload.ordered = True
+    workload.keys = chance.choice((2, 6))
+    return workload
+
+
+def limited(chance: Random) -> Workload:
+    workload = _any(chance, "limited")
+    workload.limit, workload.limit_by_key = chance.choice((1, 2)), chance.random() < 0.5
+    workload.keys, workload.concurrency = 3, 4
+    workload.together = (1, 1, 2)
+    workload.urgent = chance.choice((0, 0.3))
+    return workload
+
+
+def unique(chance: Random) -> Workload:
+    workload = _any(chance, "unique")
+    workload.unique, workload.keys = True, 3
+    workload.once = workload.keep_results = False
+    workload.cancelled = 0.0
+    return workload
+
+
+def backlog(chance: Random) -> Workload:
+    """Short jobs that come in bursts, so that consumers are full while urgent events arrive."""
+    slots = chance.choice((1, 2, 4))
+    return Workload(
+        queue="backlog",
+        max_attempts=chance.choice((1, 1, 3)),
+        concurrency=slots,
+        prefetch=slots,
+        together=(4, 8, 16),
+        work=(0.0, 0.01 * slots, 0.03 * slots),
+        transactions=chance.choice((0, 0.3)),
+        urgent=chance.choice((0.2, 0.5)),
+    )
+
+
+def _any(chance: Random, queue: str) -> Workload:
+    """Draws what every kind of queue can have."""
+    concurrency = chance.choice((1, 2, 4))
+    return Workload(
+        queue=queue,
+        max_attempts=chance.choice((1, 3, 3)),
+        once=chance.random() < 0.2,
+        keep_results=chance.random() < 0.4,
+        concurrency=concurrency,
+        processes=chance.choice((1, 1, 1, 1, 2)),
+        prefetch=chance.choice((None, None, concurrency, 20)),
+        transactions=chance.choice((0, 0.5, 1)),
+        failing=chance.choice((0, 0.15)),
+        cancelled=chance.choice((0, 0.15)),
+    )
+
+
+WORKLOADS: tuple[Callable[[Random], Workload], ...] = (plain, slow, once, ordered, limited, unique, backlog)

@@ -1,0 +1,42 @@
+"""Single rounds of the soak chaos. Many of them: ``make soak CASE=chaos``."""
+
+import pytest
+from benchmarks.soaks.chaos.faults import FAULTS
+from benchmarks.soaks.chaos.rounds import plan_of, run
+from benchmarks.soaks.chaos.workloads import WORKLOADS
+
+
+def holds(broker, seed, parts):
+    """``parts``: the workloads and faults for which the seed was chosen."""
+    plan = plan_of(seed, broker)
+    drawn = {workload.queue for workload in plan.workloads} | {step.fault for step in plan.steps}
+    assert drawn >= set(parts.split()), "the generator has changed: choose a seed that draws these"
+    result = run(broker, seed=seed)
+    assert result.held, result.line()
+    assert result.figures["runs"] > 0
+
+
+def test_a_round_on_sqlite():
+    holds("sqlite", 4031, "ordered limited once plain kill_publisher kill_executor kill_consumer")
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize(("seed", "parts"), [(11793, "limited once unique crash_broker kill_consumer")])
+def test_a_round_on_postgresql(postgres_installed, seed, parts):
+    holds("postgresql", seed, parts)
+
+
+@pytest.mark.rabbitmq
+def test_a_round_on_rabbitmq(rabbit_installed):
+    holds("rabbitmq", 5701, "ordered once slow cut_connections kill_relay kill_consumer kill_executor")
+
+
+def test_a_seed_always_draws_the_same_plan():
+    assert plan_of(1, "postgresql") == plan_of(1, "postgresql") != plan_of(2, "postgresql")
+
+
+def test_every_workload_and_fault_is_drawn_and_some_rounds_have_no_fault():
+    plans = [plan_of(seed, "postgresql") for seed in range(500)]
+    assert len({workload.queue for plan in plans for workload in plan.workloads}) == len(WORKLOADS)
+    assert {step.fault for plan in plans for step in plan.steps} == set(FAULTS)
+    assert not all(plan.steps for plan in plans)
