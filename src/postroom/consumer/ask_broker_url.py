@@ -52,7 +52,7 @@ def _ask(start: Start) -> str:
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
-            command = python("-P", "-m", __name__, str(theirs.fileno()))
+            command = python("-m", __name__, str(theirs.fileno()))
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
         try:
             ours.settimeout(TIMEOUT)

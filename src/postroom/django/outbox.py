@@ -52,21 +52,27 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
     Without a transaction, it publishes at once, after the events that were committed for the queue before.
 
     If transactions are open on several databases, it uses that of ``using``, else that of ``default``, else the
-    first. One that cannot write does not count. Raises OutboxError if the database has no outbox.
+    first. One that cannot write is passed over. Raises OutboxError if the database has no outbox.
     """
     database_broker.follow()
     alias = _alias_in_transaction(using)
-    if alias is None:
-        began = time.monotonic()
-        if not _all_published(queue):
-            raise NotPublished(
-                f"the event for queue {queue!r} would overtake others that wait in the outbox, and these could not "
-                f"be published within {publish_timeout():g} s; publish in a transaction, and it waits with them",
-                [message.id for message in messages],
-            )
-        publish_now(queue, messages, delay, time.monotonic() - began)
-        return
-    surrounded(queue, messages, lambda: _write(alias, queue, messages, delay))
+    if alias is not None:
+        surrounded(queue, messages, lambda: _write(alias, queue, messages, delay))
+    elif (read_only := _read_only_for_now(using)) is not None:
+        read_only.on_commit(partial(_publish_at_once, queue, messages, delay))
+    else:
+        _publish_at_once(queue, messages, delay)
+
+
+def _publish_at_once(queue: str, messages: Sequence[Message], delay: float) -> None:
+    began = time.monotonic()
+    if not _all_published(queue):
+        raise NotPublished(
+            f"the event for queue {queue!r} would overtake others that wait in the outbox, and these could not "
+            f"be published within {publish_timeout():g} s; publish in a transaction, and it waits with them",
+            [message.id for message in messages],
+        )
+    publish_now(queue, messages, delay, time.monotonic() - began)
 
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
@@ -79,6 +85,13 @@ def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | No
         if in_outbox:
             _in_outbox(alias, queue)
         return None
+    if (read_only := _read_only_for_now(None)) is not None:
+        read_only.on_commit(partial(_cancel_at_once, queue, event_id, running))
+        return None
+    return _cancel_at_once(queue, event_id, running)
+
+
+def _cancel_at_once(queue: str, event_id: str, running: bool) -> bool | None:
     if not _all_published(queue):
         raise BrokerError(
             f"{queue}: {event_id} cannot be cancelled now, because events of this queue still wait in the outbox: "
@@ -88,15 +101,25 @@ def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | No
 
 
 def _alias_in_transaction(using: str | None) -> str | None:
-    # Only connections that this thread has already opened.
+    """That of the transaction which the event is written in. None if no open transaction can write."""
+    return next((each.alias for each in _with_transactions(using) if _may_write(each)), None)
+
+
+def _read_only_for_now(using: str | None) -> Any:
+    """A read-only connection that the routers do not treat as a replica. It may be a primary that is fenced
+    or has failed over. Then a write will roll its transaction back, so an event has to wait for the commit."""
+    in_atomic = (each for each in _with_transactions(using) if each.in_atomic_block and not _is_a_tests(each))
+    return next((each for each in in_atomic if _may_have_one(each.alias)), None)
+
+
+def _with_transactions(using: str | None) -> list[Any]:
+    """This thread's connections that are in a transaction, the preferred one first."""
     if using is not None and using not in connections:
         raise PostroomError(f"using={using!r} names no database of DATABASES; there are {', '.join(connections)}")
-    in_transaction = [each for each in connections.all(initialized_only=True) if _in_transaction(each)]
-    if using is not None:
-        in_transaction = [each for each in in_transaction if each.alias == using]
+    used = connections.all(initialized_only=True)
+    in_transaction = [each for each in used if using in (None, each.alias) and _in_transaction(each)]
     # Django's TestCase opens a transaction on each database. Transactions of the tested code come first.
-    in_transaction.sort(key=lambda each: (_is_a_tests(each), each.alias != DEFAULT_DB_ALIAS))
-    return next((each.alias for each in in_transaction if _may_write(each)), None)
+    return sorted(in_transaction, key=lambda each: (_is_a_tests(each), each.alias != DEFAULT_DB_ALIAS))
 
 
 def _may_write(connection: Any) -> bool:
