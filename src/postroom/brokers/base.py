@@ -58,6 +58,10 @@ class MissingQueue(BrokerError):
     """The queue does not exist in the broker. The first publish or worker creates it."""
 
 
+class Refused(BrokerError):
+    """The broker works, but cannot store this particular value."""
+
+
 class Entry(Struct, frozen=True):
     """A message in a stream. Each entry has a higher offset than the one before, but not always by 1."""
 
@@ -199,6 +203,11 @@ class Listener(Protocol):
         """The connection is lost, and with it all deliveries: the broker will deliver the events again. The session
         reconnects, however long it takes, and subscribes again."""
 
+    def rewound(self) -> None:
+        """The broker's database has crashed, failed over or been restored while the connection was lost. It may be
+        the application's database too, so what workers have committed may be gone. No run that began before this call
+        proves that its event is done. Called before ``regained``."""
+
     def regained(self) -> None:
         """The session is connected again, with all subscriptions. Not called for the first connection."""
 
@@ -259,7 +268,7 @@ class Session(ABC):
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         """Replaces the event by a copy with these headers, due in ``delay`` seconds; with 0 it goes to the end of the
         queue. The copy is confirmed before the original is deleted. False if the connection was lost: then the
-        original is delivered again, and perhaps the copy too."""
+        original is delivered again, and perhaps the copy too. Raises Refused; then the event is still in hand."""
 
     @abstractmethod
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
@@ -285,6 +294,12 @@ class Session(ABC):
     def in_hand_limit(self) -> InHandLimit | None:
         """How long a consumer may hold an event, if the broker has such a limit. Known when the session is open."""
         return None
+
+    @property
+    def exclusive_until(self) -> float:
+        """During ``Listener.lost``: until when, by ``time.monotonic``, no other consumer gets the events of ordered
+        and limited queues that this session held. In the past if the broker hands them on at once."""
+        return 0.0
 
     @abstractmethod
     async def owed(self, queue: str) -> int:
@@ -345,8 +360,7 @@ ResultsTable = Callable[[str, Sequence[Any], bool], Any]
 """Runs a statement on the table ``results``, which ``tables/results.py`` describes. Parameters are written ``%s``.
 The last argument says whether it changes rows. Then it returns how many, and otherwise the rows that it has found.
 
-Each call is a transaction of its own, which survives this process, but perhaps not a power cut: then all that came
-after it is lost too. Raises BrokerError."""
+A change is on disk when the call returns. Raises BrokerError."""
 
 
 class Broker(ABC):

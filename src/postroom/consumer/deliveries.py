@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from postroom.brokers.base import LOOK, Answer, Broker, Cancel, Cancelling, Delivery, Question
 from postroom.errors import BrokerError
@@ -23,6 +24,10 @@ from .rate_limits import RateLimits
 from .settlement import Settlement
 
 log = logging.getLogger("postroom")
+
+STOP_AHEAD: Final = 2.0
+"""Seconds by which a worker is stopped before another consumer may get its key. A consumer that has lost its
+connection gets at least as long to reconnect."""
 
 
 class Deliveries:
@@ -183,7 +188,19 @@ class Deliveries:
         log.warning("the broker is gone (%s); reconnecting", why)
         for queue in self.queues.values():
             self._clear(queue)
+        stop_at = max(self.session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
+        for event in self.in_flight.running():
+            if event.held and self.queues[event.delivery.queue].is_exclusive(event):
+                event.stop_at = stop_at
         self.in_flight.take_back()
+
+    def rewound(self) -> None:
+        """As ``Listener.rewound``."""
+        log.warning(
+            "the database has crashed, failed over or been restored, so workers' writes may be missing: each event"
+            " that it still has runs again, even if it has finished here"
+        )
+        self.in_flight.rewind()
 
     def voided(self, queue: str, why: str, outlasted: bool) -> None:
         """As ``Listener.voided``."""

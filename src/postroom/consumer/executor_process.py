@@ -137,7 +137,7 @@ class ExecutorProcess:
             while place in taken:
                 place = place % (PLACES - 1) + 1
             taken[place] = event
-            event.state, event.progress = State.RUNNING, None  # it may run again
+            event.state, event.progress, event.void = State.RUNNING, None, False  # it may run again
             message = event.delivery.message
             items.append(Item(message.id, message.body, message.headers, message.published, place))
         self._latest_place = place

@@ -7,9 +7,13 @@ broker knows it. If a connection is lost, the broker takes the deliveries back a
 - An event that runs goes on. Its record gets the new delivery, and its outcome settles that one.
 - An event that was settled meanwhile, or whose acknowledgement may have been lost, is settled as soon as it arrives.
   It does not run again.
+
+If the broker's database has crashed or failed over meanwhile, the workers' own writes may be gone. Then no outcome of
+an earlier run counts, and each event that arrives runs again.
 """
 
 import enum
+import math
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from typing import Final
@@ -46,7 +50,9 @@ class Cancelled(Struct, frozen=True, gc=False):
 class InFlightEvent(Struct, eq=False, gc=False):
     """One event. ``held``: the broker has not taken ``delivery`` back. ``verdict``: what becomes of the event, once
     that is known. ``cancelled``: while an executor had it. ``unique``: its key in a queue with ``unique_by``.
-    ``progress``: what its worker has reported."""
+    ``progress``: what its worker has reported. ``void``: its run began before the database was rewound, so the
+    outcome does not count. ``stop_at``: when its executor is killed unless the broker has delivered the event again,
+    because another consumer is about to get its key."""
 
     delivery: Delivery
     state: State = State.WAITING
@@ -55,6 +61,8 @@ class InFlightEvent(Struct, eq=False, gc=False):
     cancelled: Cancelled | None = None
     unique: UniqueKey | None = None
     progress: Progress | None = None
+    void: bool = False
+    stop_at: float = math.inf
 
 
 class InFlight:
@@ -67,13 +75,16 @@ class InFlight:
         self._acknowledged: deque[Mark] = deque(maxlen=MOST_REMEMBERED)  # the broker may not know it yet
         self._in_doubt: set[Mark] = set()  # acknowledged before a connection was lost; the broker may not know it
         self._returns: OrderedDict[Key, int] = OrderedDict()
+        self.rewound = False
+        """Whether any event has ever been void."""
 
     def arrived(self, delivery: Delivery) -> InFlightEvent:
         """Returns the record of a delivered event: a new one, or its old one if it was taken back."""
-        if delivery.returns and self._taken_back:
-            known = self._taken_back.pop(_key(delivery), None)
-            if known is not None:
-                known.delivery, known.held = delivery, True
+        if (delivery.returns or self.rewound) and self._taken_back:
+            known = self._taken_back.get(_key(delivery))
+            if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
+                del self._taken_back[_key(delivery)]
+                known.delivery, known.held, known.stop_at = delivery, True, math.inf
                 self._events.add(known)
                 return known
         if delivery.returns and self._in_doubt and (mark := _mark(delivery)) in self._in_doubt:
@@ -109,9 +120,26 @@ class InFlight:
             else:
                 self.remember(event)
 
+    def running(self) -> list[InFlightEvent]:
+        """The events that executors have."""
+        return [event for event in self._events if event.state is State.RUNNING]
+
+    def rewind(self) -> None:
+        """Forgets all outcomes, and marks the runs that are under way as void. Called while no delivery is held."""
+        self._acknowledged.clear()
+        self._in_doubt.clear()
+        self.rewound = True
+        for event in (*self._events, *self._taken_back.values()):
+            event.void = True
+        running = {key: event for key, event in self._taken_back.items() if event.state is State.RUNNING}
+        self._taken_back = OrderedDict(running)
+
     def remember(self, event: InFlightEvent) -> None:
         """The event will arrive again, and keeps this record."""
         if event.state is State.SETTLED:
+            if event.void:
+                self.forget(event)
+                return
             self._events.discard(event)
         self._taken_back[_key(event.delivery)] = event
         if len(self._taken_back) > MOST_REMEMBERED:

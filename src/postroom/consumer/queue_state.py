@@ -80,6 +80,11 @@ class QueueState:
         """The order in which the event has a place. None for an event without a key."""
         return self.order if h.KEY in event.delivery.message.headers else None
 
+    def is_exclusive(self, event: InFlightEvent) -> bool:
+        """Whether ``order_by`` or ``limit`` forbids that another consumer starts events of its key while it runs."""
+        limited = self.throttling is not None and bool(self.throttling.throttle.at_once)
+        return limited or self.order_of(event) is not None
+
     # The events that wait
 
     def add(self, event: InFlightEvent) -> None:

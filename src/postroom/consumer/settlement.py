@@ -55,6 +55,8 @@ class Settlement:
 
     def settle(self, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
         """These events of one queue have this outcome."""
+        if not (events := self._without_void(events)):
+            return
         if isinstance(outcome, Failed):
             for event in events:
                 self._failed(event, outcome)
@@ -67,8 +69,17 @@ class Settlement:
 
     def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
         """Workers have consumed these events of one queue. ``seconds``: how long each took; None: not known."""
-        self._note_success(events, seconds)
-        self._acknowledge(events)
+        if events := self._without_void(events):
+            self._note_success(events, seconds)
+            self._acknowledge(events)
+
+    def _without_void(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
+        """Returns the events whose outcome counts. The others run again."""
+        if not self._in_flight.rewound:
+            return events
+        for queue in self.wait_again([event for event in events if event.void]):
+            asyncio.get_running_loop().call_soon(queue.feed)
+        return [event for event in events if not event.void]
 
     def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
         """These events of one queue leave it."""

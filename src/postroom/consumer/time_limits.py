@@ -1,7 +1,10 @@
 """Time limits: the stacks at half of the limit, an exception in the worker at the limit, and a kill after the
-grace. An event that somebody cancels gets the exception at once, and its worker has the same grace."""
+grace. An event that somebody cancels gets the exception at once, and its worker has the same grace. An ordered
+or limited event whose connection is lost is killed before another consumer may get its key."""
 
 import logging
+import math
+import time
 from collections.abc import Iterable
 from typing import Final
 
@@ -10,7 +13,7 @@ from postroom.executor.protocol import STACKS, QueueDeclaration
 
 from .executor_process import Busy, ExecutorProcess
 from .in_flight import InFlightEvent, State
-from .log import Log
+from .log import Log, name
 
 _log = logging.getLogger("postroom")
 
@@ -44,6 +47,8 @@ class TimeLimits:
     def enforce(self, executor: ExecutorProcess) -> None:
         """Looks at the slots of one executor."""
         self._told = {event for event in self._told if event.state is State.RUNNING}
+        if self._stop_disconnected(executor):
+            return
         running = executor.busy()
         if self._stands_still(executor, bool(running)):
             _log.warning("executor %d has events and has started none for 10 s: it is replaced", executor.pid)
@@ -70,6 +75,25 @@ class TimeLimits:
         believed = [busy for busy in over if busy.event in before]
         if believed:
             self._end(executor, believed, neighbours)
+
+    def _stop_disconnected(self, executor: ExecutorProcess) -> bool:
+        """Kills the executor if it has an event whose key is about to go to another consumer. As at the end of a
+        stop's grace, this is no failed attempt of any event."""
+        now = time.monotonic()
+        event = next((event for event in executor.events.values() if event.stop_at <= now), None)
+        if event is None:
+            return False
+        _log.warning(
+            "executor %d is killed: the broker is gone, and another consumer may soon start %s or the next event"
+            " of its key; all events that ran there run again",
+            executor.pid,
+            name(event.delivery),
+        )
+        executor.end()
+        executor.kill()
+        for each in executor.events.values():
+            each.stop_at = math.inf  # this is logged once, however long the process takes to end
+        return True
 
     def _stands_still(self, executor: ExecutorProcess, busy: bool) -> bool:
         """Whether the executor has events and starts none of them. No time limit applies then. A signal may have

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
 from postroom.queues.signals import Retry
 from postroom.wire.event import at_work
@@ -27,6 +28,8 @@ def patiently(act: Callable[[], T]) -> T:
     while True:
         try:
             return act()
+        except Refused:
+            raise  # waiting would not help, so this is a failed attempt
         except BrokerError as error:
             if error.permanent or time.monotonic() > until:
                 raise Retry(f"what it has done cannot be stored: {error}", after=AFTER) from error

@@ -26,6 +26,7 @@ class Consumer:
         self._delivered: list[Delivery] = []
         self._lost: list[str] = []
         self._regained = 0
+        self.rewinds = 0
         self.reports: list[WorkerReport] = []  # what it tells when it is asked how it goes
         self.cancelled: list[tuple[str, str, str]] = []
         self.answers: dict[tuple[str, str], bool | InHand] = {}  # what it says about an event that it has
@@ -174,6 +175,10 @@ class _Listener:
         with self._noted() as consumer:
             consumer._lost.append(why)
             consumer._delivered.clear()
+
+    def rewound(self) -> None:
+        with self._noted() as consumer:
+            consumer.rewinds += 1
 
     def regained(self) -> None:
         with self._noted() as consumer:

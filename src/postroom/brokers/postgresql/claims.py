@@ -9,6 +9,7 @@ from typing import Final
 
 from .lanes import URGENT, beside
 from .late import late
+from .liveness import IS_REGISTERED
 from .schema import NOW, lock_number
 
 
@@ -17,16 +18,30 @@ def lock_of(schema: str, lane: str) -> int:
     return lock_number(schema, f"claim {beside(lane) if lane.endswith(URGENT) else lane}")
 
 
-# In a statement of its own, so that the next one sees what the last claim has committed. A claim that a crash of the
-# server undoes leaves its events waiting, which is what they are then, so it does not wait for the disk.
+def late_events(lane: str, position: str, columns: str = "seq", most: str = "") -> str:
+    """``late`` for the events of a lane.
+
+    A restored row keeps the ``xid`` of its old server, which this one may assign later. Such a row is not late, and
+    it is recognised by having been inserted before that transaction began.
+    """
+    rows = f"SELECT {columns} FROM postroom.events WHERE lane = {lane} AND age(xmin) <= age(xid::xid)"  # noqa: S608
+    return late(rows, position, most)
+
+
+UNHELD_ID: Final = "-(random() * 2 ^ 62)::bigint"
+"""SQL for the id of a claim that no session has made."""
+
+# In a statement of its own, so that the next one sees what the last claim has committed. The commit is asynchronous.
+# That is safe because only a crash or a failover can undo it, and the new epoch then discards all claims anyway.
 LOCK: Final = "SELECT pg_advisory_xact_lock($1), set_config('synchronous_commit', 'off', true)"
 
 # $1 lane, $2 limit, $3 session, $4 id of the new claim, $5 whether one session at a time takes events of this lane
 # and of $7, the one beside it, $6 whether to claim from a paused queue too
-# Returns the number of events, and whether they were given back: then others may wait behind them, however few.
+# Returns the number of events, and whether they were given back: then others may wait behind them, however few. The
+# number is 0 if the session may not claim from this lane now, and there is no row if the lane is empty.
 CLAIM: Final = f"""
 WITH me AS MATERIALIZED (
-    SELECT FROM postroom.sessions WHERE id = $3 FOR KEY SHARE
+    SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE
 ), position AS MATERIALIZED (
     SELECT *, pg_current_snapshot() AS now FROM (
         (SELECT place, seq, seen, held FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1)
@@ -43,7 +58,7 @@ WITH me AS MATERIALIZED (
     WHERE lane = $1 AND holder IS NULL ORDER BY its.place, seqs[1] LIMIT 1
 ), late AS MATERIALIZED (
     SELECT seq, row_number() OVER (ORDER BY seq) AS number FROM (
-        SELECT e.seq FROM position, LATERAL {late("SELECT seq FROM postroom.events WHERE lane = $1", "position")} e
+        SELECT e.seq FROM position, LATERAL {late_events("$1", "position")} e
     ) missed WHERE NOT EXISTS (SELECT FROM back)
 ), ahead AS MATERIALIZED (
     SELECT e.seq FROM position, LATERAL (
@@ -59,7 +74,7 @@ WITH me AS MATERIALIZED (
     RETURNING cardinality(seqs) AS size
 ), beyond AS (
     INSERT INTO postroom.claims (id, place, lane, seqs)
-    SELECT -(random() * 2 ^ 62)::bigint, (SELECT place + 1 FROM position), $1, array_agg(seq ORDER BY seq)
+    SELECT {UNHELD_ID}, (SELECT place + 1 FROM position), $1, array_agg(seq ORDER BY seq)
     FROM late WHERE number > $2 GROUP BY (number - 1) / 1000
 ), used AS (
     DELETE FROM postroom.claims WHERE id = (SELECT id FROM back WHERE cardinality(rest) = 0)
@@ -77,6 +92,7 @@ WITH me AS MATERIALIZED (
     WHERE lane = $1 AND place = (SELECT place FROM position) AND EXISTS (SELECT FROM claim)
 )
 SELECT size, EXISTS (SELECT FROM back) FROM claim
+UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 """  # noqa: S608
 
 
@@ -103,7 +119,7 @@ FROM (SELECT * FROM postroom.claims WHERE id = $1 OFFSET 0) claim, LATERAL {even
 WHERE holder = $2
 """  # noqa: S608
 
-_ME: Final = "me AS MATERIALIZED (SELECT FROM postroom.sessions WHERE id = $1 FOR KEY SHARE)"
+_ME: Final = f"me AS MATERIALIZED (SELECT {IS_REGISTERED.format('$1')} FOR KEY SHARE)"
 """Nobody can remove the session until the transaction ends. A removed one changes nothing."""
 
 
@@ -180,23 +196,25 @@ SELECT lane, count(*) FROM ready GROUP BY lane
 """  # noqa: S608
 
 # The next statements are what a session looks for each second, beside what it is notified of: whether it is still
-# registered, and the seconds until the next delayed event is due. $1 session, $2 as $3 of ``PROMOTE``
+# registered, a snapshot, and the seconds until the next delayed event is due.
+# $1 session, $2 as $3 of ``PROMOTE``
 STANDING: Final = f"""
-SELECT EXISTS (SELECT FROM postroom.sessions WHERE id = $1), (
+SELECT EXISTS (SELECT {IS_REGISTERED.format("$1")}), pg_current_snapshot()::text, (
     SELECT min(due) FROM postroom.delayed WHERE due > (SELECT {NOW}) - $2) - {NOW}
 """  # noqa: S608
 
 PAUSED: Final = "SELECT name FROM postroom.queues WHERE paused"
 
-# As a claim looks for them, but without a lock. $1 lanes
+# Which of the lanes that were empty have events now. It reads only the rows that were committed since the previous
+# look, and so not those of a large transaction that is still open. $1 lanes, $2 the snapshot of the previous look
 READY: Final = f"""
 SELECT wanted.lane FROM unnest($1::text[]) wanted (lane), LATERAL (
     (SELECT seq, seen FROM postroom.positions WHERE lane = wanted.lane ORDER BY place DESC LIMIT 1)
     UNION ALL SELECT 0, '1:1:' LIMIT 1
-) position
-WHERE EXISTS (SELECT FROM postroom.events e WHERE e.lane = wanted.lane AND e.seq > position.seq)
-   OR EXISTS (SELECT FROM postroom.claims c WHERE c.lane = wanted.lane AND holder IS NULL)
-   OR EXISTS {late("SELECT seq FROM postroom.events WHERE lane = wanted.lane", "position")}
+) position, (SELECT $2::pg_snapshot AS seen, {2**63 - 1} AS seq) look
+WHERE EXISTS (SELECT FROM postroom.claims c WHERE c.lane = wanted.lane AND holder IS NULL)
+   OR (SELECT true FROM {late_events("wanted.lane", "look", "seq, xid")} e
+       WHERE e.seq > position.seq OR NOT pg_visible_in_snapshot(e.xid, position.seen) LIMIT 1)
 """  # noqa: S608
 
 # $1 queues that have no lanes for keys so far

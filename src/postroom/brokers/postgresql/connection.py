@@ -16,7 +16,7 @@ from psycopg.pq import TransactionStatus
 
 from postroom.threads import new_lock
 
-from . import arrays, schema
+from . import arrays, epoch, schema
 from .login import Login
 from .round_trip import Result, RoundTrip, Statements
 
@@ -26,14 +26,19 @@ FIRST_ANSWERS: Final = 10.0
 """Seconds that the server may take for them, once it has accepted a connection."""
 
 _SETTINGS: Final = {
-    # A role or a database may have others. What limits a request's transactions does not limit ours.
+    # A role or a database may have others. What limits a request's transactions does not limit ours. But
+    # default_transaction_read_only stays as it is: operators fence a database with it before they move it.
     "default_transaction_isolation": "read committed",
-    "default_transaction_read_only": "off",
     "statement_timeout": "0",
-    "lock_timeout": "0",
+    # The server goes on waiting for a lock after its client has given up, and such sessions would pile up.
+    "lock_timeout": "60s",
     "idle_in_transaction_session_timeout": "0",
     "idle_session_timeout": "0",
     "transaction_timeout": "0",
+    # The server releases the locks of a client that has vanished within half a minute, and not after two hours.
+    "tcp_keepalives_idle": "10",
+    "tcp_keepalives_interval": "5",
+    "tcp_keepalives_count": "3",
     # The planner knows a queue's table as it was when last analysed: empty, or full. It would read all of it.
     "enable_seqscan": "off",
     "enable_bitmapscan": "off",
@@ -224,7 +229,9 @@ class Link:
         if self._connection is None:
             connection = Connection(self.server, self._name)
             try:
+                connection.give_up_at(time.monotonic() + self.patience)
                 self._prepare(connection)
+                connection.give_up_at(math.inf)
             except BaseException:
                 connection.close()
                 raise
@@ -233,6 +240,7 @@ class Link:
 
     def _prepare(self, connection: Connection) -> None:
         schema.prepare(connection)
+        epoch.ensure(connection)
 
     @contextmanager
     def use(self, seconds: float | None = None) -> Iterator[Connection]:

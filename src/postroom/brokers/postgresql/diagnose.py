@@ -12,7 +12,7 @@ from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import PostroomError
 from postroom.url import is_loopback
 
-from . import faults
+from . import faults, sweep
 from .connection import Connection, Server
 from .schema import GENERATION, OLDEST, VERSION
 
@@ -28,6 +28,7 @@ _DEFAULT_PASSWORDS: Final = ("postgres", "postroom", "password", "example", "cha
 
 _SERVER: Final = """
 SELECT current_setting('server_version'), current_setting('server_version_num')::int, pg_is_in_recovery(),
+       current_setting('transaction_read_only') = 'on',
        current_setting('fsync') = 'on', current_setting('autovacuum') = 'on',
        pg_encoding_to_char(encoding), current_user, has_database_privilege(oid, 'CREATE'),
        (SELECT sum(numbackends) FROM pg_stat_database)::int, current_setting('max_connections')::int
@@ -78,12 +79,19 @@ def server(server: Server) -> Generator[Finding, None, bool]:
 
 def _server(connection: Connection, took: float) -> Generator[Finding, None, bool]:
     (row,) = connection.execute(_SERVER)
-    version, number, replica, safe, vacuums, encoding, user, may_create, connected, most = row
+    version, number, replica, read_only, safe, vacuums, encoding, user, may_create, connected, most = row
     if number < OLDEST:
         yield problem("server", f"PostgreSQL {version} is too old", "upgrade it to 14 or later")
         return False
     if replica:
         yield problem("server", "it is a replica, which cannot be written", "name the primary in the broker's URL")
+        return False
+    if read_only:
+        yield problem(
+            "server",
+            "default_transaction_read_only is on, as during a move: publishes are refused, and consumers wait",
+            "name the new server in the broker's URL, or turn the setting off for this database and role",
+        )
         return False
     yield ok("server", f"PostgreSQL {version} answers in {took:.0f} ms")
     risks = (
@@ -91,7 +99,7 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
         (not vacuums, "autovacuum is off: the tables grow with each event", "ALTER SYSTEM RESET autovacuum"),
         (
             encoding not in ("UTF8", "SQL_ASCII"),
-            f"the database has the encoding {encoding}: it refuses events whose headers have other letters",
+            f"the database has the encoding {encoding}: it refuses ids and names of steps with other letters",
             "give the broker a database with the encoding UTF8",
         ),
         (
@@ -137,6 +145,12 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         )
         return False
     yield ok("tables", f"the schema {server.schema} has them, version {version}")
+    for queue, number in sweep.unreachable(connection).items():
+        yield problem(
+            "tables",
+            f"{number:,} events of {queue} are out of every consumer's reach, as after a move or a partial restore",
+            "start a consumer of that queue with this version of Postroom: it makes them ready within seconds",
+        )
     for who, seconds, end in connection.execute(_OPEN, (OPEN_FOR_LONG, MANY_LEFT)):
         since = "long" if seconds is None else f"{seconds / 60:,.0f} minutes"
         yield warning(

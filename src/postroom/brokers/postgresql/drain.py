@@ -84,7 +84,7 @@ class Taker:
 def taker(connection: "Connection") -> Iterator[Taker]:
     """Takes also what dead sessions hold. In the end, what was not deleted goes back."""
     liveness.remove_dead(connection)
-    ((session, _),) = connection.execute(liveness.REGISTER, ("postroom", connection.direct))
+    session = liveness.register(connection, "postroom").session
     try:
         yield Taker(connection, session)
     finally:

@@ -9,6 +9,7 @@ import psycopg
 from psycopg import errors
 from psycopg.conninfo import conninfo_to_dict
 
+from postroom.brokers.base import Refused
 from postroom.errors import BrokerError, PostroomError
 
 if TYPE_CHECKING:
@@ -37,6 +38,12 @@ def for_good(error: Exception) -> bool:
     return bool(reasons) and all(_FOR_GOOD.search(reason) for reason in reasons)
 
 
+def is_data_error(error: Exception) -> bool:
+    """Whether the server has refused the values of one statement, and would accept others: a character that the
+    database's encoding lacks, a value too large for an index, a constraint, a trigger."""
+    return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in ("22", "23", "54", "P0")
+
+
 def sentence(error: Exception, server: "Server") -> str:
     """What happened, and what to do."""
     if isinstance(error, PostroomError):
@@ -48,11 +55,14 @@ def sentence(error: Exception, server: "Server") -> str:
         case errors.InsufficientPrivilege():
             return f"{server.shown}: {said}; the owner of the schema must run: {grants(server)}"
         case errors.ReadOnlySqlTransaction():
-            return f"{server.shown} is a replica and cannot be written: name the primary in the broker's URL"
+            return (
+                f"{server.shown} is read-only: it is a replica, or default_transaction_read_only is on, as during a"
+                " move; name the primary in the broker's URL, or turn that setting off"
+            )
         case errors.DiskFull():
             return f"the disk of {server.shown} is full: make room"
         case errors.ProgramLimitExceeded():
-            return f"an event is larger than PostgreSQL can keep ({said}): make its payload smaller"
+            return f"an event is larger than PostgreSQL can keep ({said}): make its payload or its id smaller"
         case errors.UntranslatableCharacter():
             return f"{server.shown} cannot keep this text ({said}): use a database with the encoding UTF8"
         case errors.LockNotAvailable():
@@ -64,8 +74,9 @@ def sentence(error: Exception, server: "Server") -> str:
 
 def failure(error: Exception, server: "Server") -> BrokerError:
     """The error to raise instead of this one."""
-    failure = BrokerError(sentence(error, server))
-    failure.permanent = for_good(error)
+    refused = is_data_error(error)
+    failure = (Refused if refused else BrokerError)(sentence(error, server))
+    failure.permanent = refused or for_good(error)
     return failure
 
 

@@ -11,11 +11,16 @@ def late(rows: str, position: str, most: str = "", until: str = "pg_snapshot_xma
     number that was handed out, and ``seen``, the snapshot. ``until``: the first transaction that does not count.
     ``most``: a LIMIT for the rows, late or not, of transactions that have begun since: there may be millions.
 
+    A transaction that is still running is skipped: it may have inserted millions of rows, none of which is visible.
+
     Only with ranges, and in this order, does the planner always use the index by transaction. For a single one, ``=``
     lets it believe that the index by number is as good, and then it reads the whole lane.
     """
     return f"""(
-    SELECT e.* FROM pg_snapshot_xip({position}.seen) running, LATERAL (
+    SELECT e.* FROM (
+        SELECT running FROM pg_snapshot_xip({position}.seen) running
+        WHERE pg_visible_in_snapshot(running, pg_current_snapshot()) OFFSET 0
+    ) ended, LATERAL (
         {rows} AND xid > '0' AND xid >= running AND xid <= running AND seq <= {position}.seq ORDER BY xid, seq) e
     UNION ALL
     SELECT e.* FROM (

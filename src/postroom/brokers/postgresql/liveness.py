@@ -1,13 +1,25 @@
-"""Which sessions live. Each has a row, and an advisory lock that the server frees when its connection ends.
+"""Which sessions are alive, and what becomes of the claims of the others.
 
-A process that hangs keeps its connection, so there is a lease too. Behind a pooler, which gives each transaction
-another connection, there is only the lease.
+Each session has a row, and an advisory lock that the server releases when its connection ends. A process that hangs
+keeps its connection, so there is a lease too. Behind a pooler, which gives each transaction another connection, there
+is only the lease.
+
+The server cannot tell a consumer that was killed from one that is about to reconnect. So when a connection ends, only
+ordinary events are released at once. Those of ordered and limited queues stay with the session for
+``RECONNECT_GRACE``. A consumer that reconnects registers a new session, which adopts whatever the previous one still
+holds.
 """
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
+from uuid import UUID
+
+from msgspec import Struct
 
 from postroom.brokers.tables.claims import LEASE
+from postroom.errors import BrokerError
 
+from . import epoch
 from .schema import NOW, SESSION_LOCKS
 
 if TYPE_CHECKING:
@@ -15,13 +27,31 @@ if TYPE_CHECKING:
 
 RENEW: Final = 10.0
 
-# The lock is there before others see the row. $1 name, $2 whether the connection is direct
-REGISTER: Final = f"""
-WITH me AS (
-    INSERT INTO postroom.sessions (lease, direct, name) VALUES ({NOW} + {LEASE}, $2, $1) RETURNING id
+
+class Registration(Struct, frozen=True):
+    """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues."""
+
+    session: int
+    epoch: UUID
+    keys_in: float
+
+
+# $1 name, $2 whether the connection is direct
+_REGISTER: Final = f"""
+WITH epoch AS MATERIALIZED ({epoch.CURRENT}), me AS (
+    INSERT INTO postroom.sessions (lease, name, direct) SELECT {NOW} + {LEASE}, $1, $2 FROM epoch RETURNING id
 )
-SELECT id, CASE WHEN $2 THEN pg_advisory_lock({SESSION_LOCKS}, id::int) END FROM me
+SELECT me.id, epoch.id, keys_from - {NOW} FROM epoch, me
 """  # noqa: S608
+# The lock is there before others see the row. $1 the number that the session has drawn, $2 its id
+_RENUMBER: Final = f"""
+UPDATE postroom.sessions SET id = $2::int WHERE id = $1
+RETURNING CASE WHEN direct THEN pg_advisory_lock({SESSION_LOCKS}, $2::int) END
+"""  # noqa: S608
+
+IS_REGISTERED: Final = f"FROM postroom.sessions WHERE id = {{}} AND EXISTS ({epoch.CURRENT})"
+"""Ends a query that finds a session's row if that may still work. Behind a pooler a connection outlives its server,
+so each statement that changes claims tests the epoch too."""
 
 # $1 session, $2 for how many seconds the others wait for a sign of life
 RENEW_LEASE: Final = f"UPDATE postroom.sessions SET lease = {NOW} + $2 WHERE id = $1"  # noqa: S608
@@ -43,31 +73,85 @@ SELECT id FROM (
 _DEAD: Final = f"SELECT id FROM postroom.sessions WHERE {IS_DEAD}"  # noqa: S608
 LIVE: Final = f"SELECT id FROM postroom.sessions WHERE NOT {IS_DEAD}"  # noqa: S608
 
-# A transaction of a session keeps its row locked. One that hangs in the middle of it must not stop those that would
-# remove it.
-_REMOVE: Final = f"""
-DELETE FROM postroom.sessions WHERE id = ANY (ARRAY(
+# A transaction of a session keeps its row locked. One that hangs in the middle of it must not block these statements.
+# From here on only the shortened lease decides whether the session is alive. $1 who asks, $2 seconds
+_DISCONNECT: Final = f"""
+UPDATE postroom.sessions SET direct = false, lease = least(lease, {NOW} + $2) WHERE id = ANY (ARRAY(
     SELECT id FROM postroom.sessions WHERE id <> $1 AND {IS_DEAD} FOR UPDATE SKIP LOCKED))
-RETURNING id
+RETURNING id, lease < {NOW}
 """  # noqa: S608
-
-# In a statement of its own, which sees all that the session has committed. $1 sessions
-_FREE: Final = """
-UPDATE postroom.claims SET holder = NULL, returns = returns + 1 WHERE holder = ANY ($1) RETURNING lane
+_DELETE_OWN: Final = """
+DELETE FROM postroom.sessions WHERE id = ANY (ARRAY(
+    SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[]) FOR UPDATE SKIP LOCKED))
+RETURNING id
 """
+
+# The next ones are statements of their own, which see all that the sessions have committed.
+# $1 sessions, $2 those whose lease has expired
+_RELEASE: Final = """
+UPDATE postroom.claims SET holder = NULL, returns = returns + 1
+WHERE holder = ANY ($1) AND (holder = ANY ($2) OR NOT id = ANY (coalesce((
+    SELECT held FROM postroom.positions p WHERE p.lane = claims.lane ORDER BY place DESC LIMIT 1), '{}')))
+RETURNING lane
+"""
+_UNSUBSCRIBE: Final = "DELETE FROM postroom.subscriptions WHERE session = ANY ($1)"
+_DELETE_IDLE: Final = """
+DELETE FROM postroom.sessions
+WHERE id = ANY ($1) AND NOT EXISTS (SELECT FROM postroom.claims WHERE holder = sessions.id)
+"""
+# $1 previous sessions, $2 the new one
+_ADOPT: Final = """
+UPDATE postroom.claims SET holder = $2, returns = returns + 1 WHERE holder = ANY ($1::bigint[])
+RETURNING place, seqs[1], id, lane
+"""
+_EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[])"
+
+
+def register(connection: "Connection", name: str) -> Registration:
+    """Registers a session. Raises psycopg.Error and EpochEnded.
+
+    Ids rise, so that the oldest session of a queue keeps its keys. After a failover or a move the sequence may repeat
+    numbers, and a session of the old server must not mistake another one's row for its own. So each epoch adds its
+    own random offset.
+    """
+    with connection.round_trip() as trip:
+        for number, its_epoch, keys_in in trip.execute(_REGISTER, (name, connection.direct)).fetchall():
+            session = 1 << 30 | (its_epoch.int % (1 << 29) + number) % (1 << 30)
+            trip.execute(_RENUMBER, (number, session))
+            return Registration(session, its_epoch, keys_in)
+    raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
+
+
+class EpochEnded(BrokerError):
+    """A session cannot register until a new connection has begun the next epoch."""
+
+
+def adopt(connection: "Connection", me: int, previous: Collection[int]) -> tuple[list[tuple[int, str]], set[int]]:
+    """Takes over the claims of this consumer's previous sessions, and deletes those sessions.
+
+    Returns the id and lane of each claim, oldest first, and the sessions that remain because the server has not ended
+    their last transaction yet.
+    """
+    with connection.round_trip() as trip:
+        deleted = [session for (session,) in trip.execute(_DELETE_OWN, (list(previous),)).fetchall()]
+        adopted = trip.execute(_ADOPT, (deleted, me))
+        remaining = trip.execute(_EXISTING, (list(previous),))
+    claims = [(claim, lane) for *_, claim, lane in sorted(adopted.fetchall())]
+    return claims, {session for (session,) in remaining.fetchall()}
 
 
 def remove_dead(connection: "Connection", me: int = 0) -> set[str]:
-    """Removes sessions that are dead or hang: others get what they held. Returns the lanes of these events. A session
-    that finds itself removed knows that its events are no longer its own. ``me``: the session that has this
-    connection."""
+    """Releases the claims of sessions that are dead or hang, and deletes the sessions that then hold nothing. Returns
+    the lanes of the released events. ``me``: the session that has this connection."""
     if not (connection.execute(_DEAD_NEAR, (me,)) if me else connection.execute(_DEAD)):
         return set()
     with connection.round_trip() as trip:
-        removed = [session for (session,) in trip.execute(_REMOVE, (me,)).fetchall()]
-        freed = trip.execute(_FREE, (removed,))
-        trip.commit()
-        return {lane for (lane,) in freed.fetchall()}
+        found = trip.execute(_DISCONNECT, (me, epoch.RECONNECT_GRACE)).fetchall()
+        dead = [session for session, _ in found]
+        released = trip.execute(_RELEASE, (dead, [session for session, expired in found if expired]))
+        trip.execute(_UNSUBSCRIBE, (dead,))
+        trip.execute(_DELETE_IDLE, (dead,))
+    return {lane for (lane,) in released.fetchall()}
 
 
 def leave(connection: "Connection", me: int) -> None:

@@ -1,16 +1,18 @@
-"""The table ``results``: each statement is a transaction, and many travel together."""
+"""The table ``results``: statements that come at the same time share a transaction."""
 
 import itertools
 import re
+from collections.abc import Sequence
 from functools import lru_cache, partial
+from typing import Any
 
 import psycopg
+from psycopg import errors
 
 from postroom.brokers.tables.results_thread import Query, ResultsThread
 
 from . import faults
 from .connection import Connection, Link, Server
-from .round_trip import Result
 
 
 def results(server: Server) -> ResultsThread:
@@ -21,31 +23,35 @@ def results(server: Server) -> ResultsThread:
 
 def _carry_out(link: Link, queries: list[Query]) -> None:
     with link.use() as connection:
-        # Behind a pooler, what follows an error in a round trip fails too.
-        for together in [queries] if connection.direct else [[query] for query in queries]:
-            _send(connection, together)
+        _send(connection, queries)
 
 
 def _send(connection: Connection, queries: list[Query]) -> None:
+    """The commit is synchronous: a step whose result a crash had undone would run again."""
     try:
         with connection.round_trip() as trip:
-            asked: list[Result] = []
-            for query in queries:
-                if query.changes:
-                    trip.execute("SELECT set_config('synchronous_commit', 'off', true)")
-                # No text in PostgreSQL has this character.
-                values = [each.replace("\0", "") if isinstance(each, str) else each for each in query.values]
-                asked.append(trip.execute(_within(query.statement), values))
-                trip.commit()
-            trip.receive(None)
-            for query, result in zip(queries, asked, strict=True):
-                try:
-                    query.found = result.rowcount if query.changes else result.fetchall()
-                except psycopg.Error as error:
-                    query.error = error
+            asked = [trip.execute(_within(query.statement), _storable(query.values)) for query in queries]
     except psycopg.Error as error:
-        if error not in [query.error for query in queries]:
+        if not _may_pass_alone(error):
             raise
+        # One of them is at fault, or they have deadlocked with another process: each gets a transaction of its own.
+        for query in queries:
+            if len(queries) == 1:
+                query.error = error
+            else:
+                _send(connection, [query])
+        return
+    for query, result in zip(queries, asked, strict=True):
+        query.found = result.rowcount if query.changes else result.fetchall()
+
+
+def _may_pass_alone(error: psycopg.Error) -> bool:
+    return faults.is_data_error(error) or isinstance(error, errors.DeadlockDetected | errors.ProgrammingError)
+
+
+def _storable(values: Sequence[Any]) -> list[Any]:
+    """No text in PostgreSQL may contain NUL."""
+    return [each.replace("\0", "") if isinstance(each, str) else each for each in values]
 
 
 @lru_cache(100)

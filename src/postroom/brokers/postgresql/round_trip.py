@@ -39,7 +39,8 @@ class RoundTrip:
     """Transactions that follow one another. Methods raise psycopg.Error.
 
     ``begin``: what each one begins with, behind a pooler. Then nothing is prepared, and if one fails, all that follow
-    fail too."""
+    fail too. Each is also sent only after the previous one has ended: PgBouncer before 1.21 gives the server's
+    connection to another client as soon as one transaction has ended, even if it has forwarded half of the next."""
 
     def __init__(self, statements: Statements, schema: str, begin: Sequence[Statement]) -> None:
         self._statements = statements
@@ -54,6 +55,8 @@ class RoundTrip:
     def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> "Result":
         """Adds a statement to the current transaction."""
         if not self._open:
+            if self._begin and self._awaited:
+                self.receive(None)
             self._open = True
             for each in self._begin:
                 self._add(*each)

@@ -10,6 +10,7 @@ has marked since. Here a claim writes one row for many events:
   then: numbers are drawn when a row is inserted, so a lower one may be committed later. ``held``: the claims of a
   lane from which one session at a time takes events.
 - ``sessions``: who may hold events. A session that was removed can settle nothing.
+- ``epoch``: one row that shows whether the database has crashed or moved since these were written (``epoch.py``).
 
 Each table has a primary key: without one, a publication for all tables forbids to delete rows.
 
@@ -185,7 +186,16 @@ CREATE TABLE IF NOT EXISTS postroom.results (
         "CREATE INDEX IF NOT EXISTS results_expiring ON postroom.results (expires) WHERE expires IS NOT NULL",
         "CREATE INDEX IF NOT EXISTS results_of_flows ON postroom.results (queue, state, at) WHERE step = ''",
     ),
-    2: cancellations.CREATE,
+    2: (
+        *cancellations.CREATE,
+        """
+CREATE UNLOGGED TABLE IF NOT EXISTS postroom.epoch (
+    id uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+    xid xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    keys_from float8 NOT NULL DEFAULT 0
+)""",
+        "INSERT INTO postroom.epoch SELECT WHERE NOT EXISTS (SELECT FROM postroom.epoch)",
+    ),
 }
 """The statements that lead from each version to the next, also in a new schema. Prefer new tables to new columns: to
 change a table, the server waits for all transactions that use it. Write ``IF NOT EXISTS``: after somebody has emptied

@@ -8,6 +8,7 @@ import math
 import time
 from contextlib import suppress
 from typing import Final
+from uuid import UUID
 
 import psycopg
 
@@ -19,12 +20,14 @@ from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 from postroom.wire.reply import Reply
 
-from . import arrays, claims, liveness, turn
+from . import claims, liveness, turn
 from .connection import Connection, Listening, Server
+from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import for_good, sentence
 from .lanes import is_called, lanes, notification, queue_of, shard_of
 from .schema import DECLARE, lock_number
+from .sweep import Sweep
 from .turn import Change, Claim, Lane, Subscription, Turn
 
 LOOK: Final = 1.0
@@ -38,11 +41,17 @@ OVERDUE: Final = 10.0
 """Seconds. A look for due events begins with those that were due so long ago. Only once in this time it begins with
 the oldest, to find those that were committed later than that."""
 OTHERS_RENEW: Final = 5.0
-"""Seconds that other sessions get to renew their leases, after the database has let nobody work."""
+"""Seconds that other sessions get to reconnect or renew their leases, after the database has let nobody work."""
+SILENCE_WITH_KEYS: Final = 2 / 3
+"""A session that holds ordered or limited events gives up a silent connection after this share of
+``RECONNECT_GRACE``, so that its consumer can stop them in time. Any other waits for a whole lease."""
+LEAST_PATIENCE: Final = 2.0
+"""Seconds that the server gets for an answer in any case: this process may have been suspended."""
 
 
 class PostgreSQLThread(SessionThread):
-    """See ``SessionThread``. If the connection is lost, so is all that the session had in hand."""
+    """See ``SessionThread``. If the connection is lost, all deliveries are void. The next connection registers a new
+    session, which adopts the claims that nobody has released meanwhile and delivers their events again."""
 
     errors = (psycopg.Error, BrokerError)
 
@@ -53,6 +62,12 @@ class PostgreSQLThread(SessionThread):
         self._link = Listening(server, f"postroom: {name}")
         self._connection: Connection | None = None
         self._id = 0
+        self._database_epoch: UUID | None = None
+        self._previous: set[int] = set()  # this consumer's earlier sessions, which may still hold claims
+        self._confirmed = 0.0  # when the server last confirmed the session
+        self._keys_from = 0.0
+        self._snapshot: str | None = None  # of the last look
+        self._sweep = Sweep()
         self._subscriptions: dict[str, Subscription] = {}
         self._in_hand: dict[int, Claim] = {}
         self._look_at = self._looked = self._renewed = self._remove_at = 0.0
@@ -71,11 +86,22 @@ class PostgreSQLThread(SessionThread):
         connection = self._connection or self._register()
         now = time.monotonic()
         if now >= self._look_at:
+            self._set_deadline(connection)
             self._look_around(connection)
         if now >= self._due_at:
+            self._set_deadline(connection)
             self._promote(connection)
         if self._taken or self.commands or self._wants():
             self._turn(connection)
+
+    def _set_deadline(self, connection: Connection) -> None:
+        """Limits how long the next statements wait for a server that does not answer."""
+        now = time.monotonic()
+        lanes = (lane for each in self._subscriptions.values() for lane in each.lanes.values())
+        if any(lane.alone and lane.claims for lane in lanes):
+            connection.give_up_at(max(self._confirmed + SILENCE_WITH_KEYS * RECONNECT_GRACE, now + LEAST_PATIENCE))
+        else:
+            connection.give_up_at(now + LEASE)
 
     def _next_work(self) -> float:
         return 0.0 if self._connection is None or self._wants() else min(self._look_at, self._due_at)
@@ -127,12 +153,13 @@ class PostgreSQLThread(SessionThread):
         now = time.monotonic()
         if self._connection is not None and now >= self._pass_on_at:
             self._pass_on_at = now + PASS_ON
+            self._set_deadline(self._connection)
             for lane in lanes:
                 self._connection.notify(lane)
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
         why = sentence(error, self._server)
-        if not self._id and for_good(error):
+        if not self._id and for_good(error) and not isinstance(error, liveness.EpochEnded):
             raise BrokerError(why) from error
         registered = self._connection is not None
         self._close()
@@ -143,7 +170,8 @@ class PostgreSQLThread(SessionThread):
                 for lane in subscription.lanes.values():
                     lane.claims = 0
                     lane.empty = False
-            self._lose(why)
+            self._previous.add(self._id)
+            self._lose(why, self._confirmed + RECONNECT_GRACE)
         return why, False
 
     def _leave(self) -> None:
@@ -159,30 +187,37 @@ class PostgreSQLThread(SessionThread):
 
     def _register(self) -> Connection:
         connection = self._link.connection()
-        new = connection.execute(liveness.REGISTER, (self._name, connection.direct))[0][0]
+        self._set_deadline(connection)
         queues = [each.queue for each in self._subscriptions.values() if each.prefetch]
-        connection.execute(DECLARE, (queues,))
-        connection.execute(turn.SUBSCRIBE, (new, queues))
-        self._connection, self._id = connection, new
-        self._renewed = self._looked = time.monotonic()
-        self._look_at = 0.0
+        connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
+        began = time.monotonic()
+        registration = liveness.register(connection, self._name)
+        connection.execute(turn.SUBSCRIBE, (registration.session, queues))
+        now = time.monotonic()
+        if self._id:
+            self._remove_at = now + OTHERS_RENEW  # the other consumers have probably lost their connections too
+            if registration.epoch != self._database_epoch:
+                self._post(self._session.rewound)
+        self._connection, self._id, self._database_epoch = connection, registration.session, registration.epoch
+        self._keys_from = now + registration.keys_in
+        self._confirmed = self._renewed = self._looked = began
+        self._look_at = self._sweep.due = 0.0
+        self._snapshot = None
         self._entered()
         return connection
 
     def _turn(self, connection: Connection) -> None:
-        current = Turn(self._server, self._id, self._subscriptions, self._in_hand)
+        self._set_deadline(connection)
+        current = Turn(connection, self._id, self._subscriptions, self._in_hand)
         results = [command.act(current) for command in self._take_commands()]
-        with connection.round_trip() as trip:
-            current.run(trip)
-        for claim in current.empty:
-            connection.execute(claims.SETTLE, (self._id, claim.lane, arrays.numbers([]), [claim.id]))
+        current.run()
         if current.subscribed:
             self._look_at = 0.0  # a new queue may be paused, or have lanes for keys
         if current.deliveries:
             self._post(self._session.arrived, current.deliveries)
         if current.more:
             self._pass_on(current.more)
-        self._carried_out([each.done() if isinstance(each, Change) else each for each in results])
+        self._carried_out([each.outcome() if isinstance(each, Change) else each for each in results])
 
     def _promote(self, connection: Connection) -> None:
         """Delayed events that are due become ready."""
@@ -202,6 +237,8 @@ class PostgreSQLThread(SessionThread):
         if now >= self._all_at:
             self._overdue = math.inf
             self._all_at = now + OVERDUE
+        if self._previous:
+            self._adopt(connection)
         self._read_changes(connection, now)
         now = time.monotonic()
         if now >= self._renewed + liveness.RENEW:
@@ -216,6 +253,28 @@ class PostgreSQLThread(SessionThread):
                 self._notified(lane)
         if now >= self._expire_at:
             self._expire_at = now + delete_expired(connection)
+        if now >= self._sweep.due:
+            self._sweep_lanes(connection)
+
+    def _adopt(self, connection: Connection) -> None:
+        """Takes over what this consumer held before it lost its connection, and delivers it again."""
+        adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
+        current = Turn(connection, self._id, self._subscriptions, self._in_hand)
+        current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
+        if current.deliveries:
+            self._post(self._session.adopted, current.deliveries)
+        for queue in {delivery.queue for delivery in current.deliveries}:
+            self._subscriptions[queue].paused = False  # a pause is reported again, so that these go back
+
+    def _sweep_lanes(self, connection: Connection) -> None:
+        """Of the sessions that share a queue, the first sweeps it."""
+        first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
+        if first:
+            for lane in self._sweep.run(connection, [name for each in first for name in each.lanes]):
+                known = self._subscriptions[queue_of(lane)].lanes[lane]
+                if known.empty or not known.mine:
+                    known.empty = False
+                    connection.notify(lane)
 
     def _read_changes(self, connection: Connection, now: float) -> None:
         """What others have changed since the last look. Raises Lost."""
@@ -230,14 +289,18 @@ class PostgreSQLThread(SessionThread):
         with connection.round_trip() as trip:
             standing = trip.execute(claims.STANDING, (self._id, self._overdue))
             paused = trip.execute(claims.PAUSED)
-            ready = trip.execute(claims.READY, (list(empty),))
+            ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
             keyed = trip.execute(claims.KEYED, (plain,))
             ranks = trip.execute(claims.RANKS, (self._id, list(subscribed)))
             questions = trip.execute(claims.QUESTIONS, (self._id,))
             trip.commit()
-        ((registered, next_due),) = standing.fetchall()
+        ((registered, snapshot, next_due),) = standing.fetchall()
         if not registered:
             raise Lost
+        self._confirmed = now
+        for lane in empty.values():
+            lane.empty = self._snapshot is not None and not lane.blocked
+        self._snapshot = snapshot
         self._due_at = math.inf if next_due is None else now + next_due
         for (name,) in ready.fetchall():
             empty[name].empty = False
@@ -247,6 +310,7 @@ class PostgreSQLThread(SessionThread):
             subscribed[queue].rank, subscribed[queue].sessions = rank, sessions
         all_paused = {queue for (queue,) in paused.fetchall()}
         for each in subscribed.values():
+            each.keys_held_back = now < self._keys_from
             if each.paused != (each.queue in all_paused):
                 each.paused = not each.paused
                 self._post(self._session.paused, each.queue, each.paused)
@@ -268,6 +332,7 @@ class PostgreSQLThread(SessionThread):
             mine = shard_of(name) % subscription.sessions == subscription.rank
             if lane.mine and not mine and lane.claims:
                 lost.add(name)
+            lane.empty = lane.empty and lane.mine  # no look has covered it while it was another session's
             lane.mine = mine
         if lost:
             gone = {seq for seq, claim in self._in_hand.items() if claim.lane in lost}

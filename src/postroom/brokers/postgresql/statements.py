@@ -11,8 +11,8 @@ from typing import Final
 
 from postroom.brokers.tables.broker import Statements
 
+from .claims import late_events
 from .lanes import SUFFIXES, URGENT
-from .late import late
 from .liveness import IS_DEAD
 from .schema import NOW
 
@@ -51,7 +51,6 @@ _OF_ALL: Final = _positions("$1::text[]")
 _OF_ONE: Final = _positions("ARRAY[$1::text]")
 _FREE: Final = "(holder IS NULL OR holder IN (SELECT id FROM dead))"
 _AHEAD: Final = "postroom.events e WHERE e.lane = positions.lane AND e.seq > positions.seq"
-_IN_LANE: Final = "SELECT * FROM postroom.events WHERE lane = positions.lane"
 
 
 def _ready(each: str, most: str = _FEW) -> str:
@@ -60,7 +59,8 @@ def _ready(each: str, most: str = _FEW) -> str:
     return f"""(
     SELECT e.* FROM positions, LATERAL (SELECT * FROM {_AHEAD} {each}) e
     UNION ALL
-    SELECT e.* FROM positions, LATERAL (SELECT * FROM {late(_IN_LANE, "positions", most)} e WHERE true {each}) e
+    SELECT e.* FROM positions, LATERAL (
+        SELECT * FROM {late_events("positions.lane", "positions", "*", most)} e WHERE true {each}) e
     UNION ALL
     SELECT e.* FROM positions, LATERAL (
         SELECT e.* FROM (
@@ -141,7 +141,7 @@ SELECT queue, 'ready', {_count(_AHEAD)}, {NOW} - (
 FROM positions
 UNION ALL
 SELECT queue, 'ready', count(*), {NOW} - min(coalesce(since, published))
-FROM positions, LATERAL {late(_IN_LANE, "positions", _FEW)} e
+FROM positions, LATERAL {late_events("positions.lane", "positions", "*", _FEW)} e
 GROUP BY queue
 UNION ALL
 SELECT queue, CASE WHEN free THEN 'ready' ELSE 'in_hand' END, count(*) * size,

@@ -4,24 +4,29 @@ The claims go first, so that their events arrive while the server waits for the 
 """
 
 import itertools
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+import psycopg
 from msgspec import Struct
 
 from postroom.brokers.base import Delivery
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import SOON
+from postroom.errors import BrokerError
 from postroom.policy.urgent import most_urgent
 from postroom.wire.message import Headers, Message
 from postroom.wire.reply import Reply
 
-from . import arrays, claims
-from .connection import Server
-from .lanes import URGENT, beside
+from . import arrays, claims, faults
+from .connection import Connection
+from .lanes import URGENT, beside, queue_of
 from .round_trip import Result, RoundTrip
 from .schema import DECLARE
+
+log = logging.getLogger("postroom.postgresql")
 
 REPLY: Final = """
 INSERT INTO postroom.replies (caller, id, expires, headers, body) VALUES ($1, $2, $3, $4, $5)
@@ -43,11 +48,13 @@ class Claim(Struct, eq=False):
 
 class Lane(Struct, eq=False):
     """``alone``: one session at a time takes its events. ``empty``: nothing was there for this session at the last
-    look. ``mine``: this session claims events of it; if not, others wait until ``claims`` is 0."""
+    look. ``blocked``: the reason was a pause or another session's claim, so the next look tries again. ``mine``: this
+    session claims events of it; if not, others wait until ``claims`` is 0."""
 
     name: str
     alone: bool
     empty: bool = False
+    blocked: bool = False
     mine: bool = True
     claims: int = 0
 
@@ -66,6 +73,8 @@ class Subscription(TableSubscription, kw_only=True):
     rank: int = 0
     """This session's place among those that share the queue, of which there are ``sessions``."""
     sessions: int = 1
+    keys_held_back: bool = False
+    """A new epoch has just begun, and consumers of the previous one may still run events with keys."""
 
     def room(self, lane: Lane) -> int:
         """How many events of this lane may be claimed."""
@@ -76,20 +85,24 @@ class Subscription(TableSubscription, kw_only=True):
         """The lanes in which there may be events for this session."""
         if self.paused or (self.held >= self.prefetch and self.hurried >= self.beyond):
             return []
-        return [lane for lane in self.lanes.values() if lane.mine and not lane.empty and self.room(lane) > 0]
+        lanes = [lane for lane in self.lanes.values() if lane.mine and not lane.empty and self.room(lane) > 0]
+        return [lane for lane in lanes if not lane.alone] if self.keys_held_back else lanes
 
 
 class Change(Struct, eq=False):
-    """A statement that settles something. ``queue`` is notified when it is committed."""
+    """A statement that settles something. ``queue`` is notified when it is committed. ``moves``: the number and the
+    claim of the event that it takes out of its lane. ``error``: why the database has refused its values."""
 
     statement: str
     values: Sequence[Any]
     queue: str | None = None
+    moves: tuple[int, Claim] | None = None
     result: Result | None = None
+    error: BrokerError | None = None
 
-    def done(self) -> bool:
-        """Whether it has changed a row, once the turn is over."""
-        return self.result is not None and self.result.rowcount == 1
+    def outcome(self) -> bool | BrokerError:
+        """Whether it has changed a row, or its error, once the turn is over."""
+        return self.error or (self.result is not None and self.result.rowcount == 1)
 
 
 class Turn:
@@ -99,9 +112,10 @@ class Turn:
     _numbers = itertools.count(1)
 
     def __init__(
-        self, server: Server, session: int, subscriptions: dict[str, Subscription], in_hand: dict[int, Claim]
+        self, connection: Connection, session: int, subscriptions: dict[str, Subscription], in_hand: dict[int, Claim]
     ) -> None:
-        self._server = server
+        self._connection = connection
+        self._server = connection.server
         self._session = session
         self._subscriptions = subscriptions
         self._in_hand = in_hand
@@ -109,10 +123,9 @@ class Turn:
         self._back: list[Change] = []
         self._changes: list[Change] = []
         self._notify: set[str] = set()
+        self._empty: list[Claim] = []  # claims whose events were all cancelled
         self.subscribed = False
         self.deliveries: list[Delivery] = []
-        self.empty: list[Claim] = []
-        """Claims whose events were all cancelled. The turn learns that after it has settled."""
         self.more: set[str] = set()
         """Lanes that may have more events than this session can take."""
 
@@ -143,14 +156,13 @@ class Turn:
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
         """Replaces an event by a copy with these headers, due in ``delay`` seconds."""
-        values: tuple[Any, ...] = self._session, self._let_go(queue, seq), seq, encoded(headers)
         if delay > 0:
-            return self._change(claims.DELAY, (*values, delay), f"due {delay}" if delay < SOON else None)
-        return self._change(claims.REQUEUE, values, queue)
+            return self._move(claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < SOON else None)
+        return self._move(claims.REQUEUE, seq, (encoded(headers),), queue)
 
     def bury(self, queue: str, seq: int, headers: Headers) -> Change:
         """Moves an event to the dead letters, with these headers."""
-        return self._change(claims.BURY, (self._session, self._let_go(queue, seq), seq, encoded(headers), queue))
+        return self._move(claims.BURY, seq, (encoded(headers), queue))
 
     def note(self, seq: int, headers: Headers) -> Change:
         """Writes these headers onto an event, which stays in hand."""
@@ -173,7 +185,8 @@ class Turn:
             return True
         if known is None:
             lanes = {name: Lane(name, alone=limited) for name in (queue, beside(queue))}
-            known = self._subscriptions[queue] = Subscription(queue, lanes=lanes)
+            # The session's next look, which follows at once, decides about keys.
+            known = self._subscriptions[queue] = Subscription(queue, lanes=lanes, keys_held_back=True)
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
             self._change(DECLARE, ([queue],))
@@ -187,58 +200,87 @@ class Turn:
 
     # The round trip.
 
-    def run(self, trip: RoundTrip) -> None:
+    def run(self) -> None:
         """Sends all statements, and reads their results. Raises Lost and psycopg.Error."""
-        self._send(trip, self._back)  # first, or the claims would pass them over
-        trip.commit()
-        claimed = [
-            self._claim(trip, subscription, lane, limit)
-            for subscription in self._subscriptions.values()
-            for lane, limit in _shares(subscription)
-        ]
-        standing = self._settle(trip)
-        for receive in claimed:
-            receive()
+        claimed = False
+        try:
+            with self._connection.round_trip() as trip:
+                self._send(trip, self._back)  # first, or the claims would pass them over
+                trip.commit()
+                receive = self._claim(trip)
+                standing = self._settle(trip, self._changes)
+                receive()
+                claimed = True
+        except psycopg.Error as error:
+            if not (claimed and faults.is_data_error(error)):
+                raise
+            standing = self._settle_separately()
         if standing is not None and not standing.fetchall()[0][0]:
             raise Lost
+        self._delete_empty()
 
-    def _claim(self, trip: RoundTrip, subscription: Subscription, lane: Lane, limit: int) -> Callable[[], None]:
-        claim = Claim(self._new_id(), lane.name, 0)
-        trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
-        values = lane.name, limit, self._session, claim.id, lane.alone, False, beside(lane.name)
-        taken = trip.execute(claims.CLAIM, values)
-        trip.commit()
-        events = trip.execute(claims.FETCH, (claim.id, self._session, lane.name), binary=True)
+    def adopt(self, adopted: Sequence[Claim]) -> None:
+        """Fetches the events of claims that this session has taken over."""
+        with self._connection.round_trip() as trip:
+            fetched = [(claim, self._fetch(trip, claim)) for claim in adopted]
+        for claim, events in fetched:
+            subscription = self._subscriptions[queue_of(claim.lane)]
+            self._received(subscription, subscription.lanes[claim.lane], claim, events.fetchall())
+        self._delete_empty()
+
+    def _claim(self, trip: RoundTrip) -> Callable[[], None]:
+        """Claims from each lane in a transaction of its own, and fetches all events in one more. Returns the function
+        that reads the results."""
+        asked = []
+        for subscription in self._subscriptions.values():
+            for lane, limit in _shares(subscription):
+                claim = Claim(self._new_id(), lane.name, 0)
+                trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
+                values = lane.name, limit, self._session, claim.id, lane.alone, False, beside(lane.name)
+                asked.append((subscription, lane, limit, claim, trip.execute(claims.CLAIM, values)))
+                trip.commit()
+        fetched = [self._fetch(trip, claim) for *_, claim, _ in asked]
         trip.commit()
 
         def receive() -> None:
-            lane.empty = True
-            for size, given_back in taken.fetchall():
-                lane.empty = size < limit and not given_back
-                if size == limit and subscription.sessions > 1:
-                    self.more.add(lane.name)
-                self._received(subscription, lane, claim, events.fetchall())
+            for (subscription, lane, limit, claim, taken), events in zip(asked, fetched, strict=True):
+                lane.empty, lane.blocked = True, False
+                for size, given_back in taken.fetchall():
+                    lane.empty, lane.blocked = size < limit and not given_back, size == 0
+                    if size == limit and subscription.sessions > 1:
+                        self.more.add(lane.name)
+                    if size:
+                        self._received(subscription, lane, claim, events.fetchall())
 
         return receive
+
+    def _fetch(self, trip: RoundTrip, claim: Claim) -> Result:
+        return trip.execute(claims.FETCH, (claim.id, self._session, claim.lane), binary=True)
 
     def _received(self, subscription: Subscription, lane: Lane, claim: Claim, rows: list[tuple[Any, ...]]) -> None:
         rows.sort()
         size = 0
         for seq, event_id, headers, published, body, returns in rows:
+            if seq in self._in_hand:
+                continue  # only in inconsistent tables; if it is another event, the sweep hands it out later
             size += len(body)
+            claim.left += 1
             self._in_hand[seq] = claim
             message = Message(event_id, body, decoded(headers), published)
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq))
-        claim.left = len(rows)
-        subscription.claimed(len(rows), size, lane.urgent)
-        if rows:
+        subscription.claimed(claim.left, size, lane.urgent)
+        if claim.left:
             lane.claims += 1
         else:
-            self.empty.append(claim)
+            self._empty.append(claim)
 
-    def _settle(self, trip: RoundTrip) -> Result | None:
+    def _delete_empty(self) -> None:
+        for claim in self._empty:
+            self._connection.execute(claims.SETTLE, (self._session, claim.lane, arrays.numbers([]), [claim.id]))
+
+    def _settle(self, trip: RoundTrip, changes: list[Change]) -> Result | None:
         standing = None
-        self._send(trip, self._changes)
+        self._send(trip, changes)
         for lane, (seqs, used) in self._done.items():
             standing = trip.execute(claims.SETTLE, (self._session, lane, arrays.numbers(sorted(seqs)), used))
         trip.commit()
@@ -247,9 +289,33 @@ class Turn:
         trip.commit()
         return standing
 
+    def _settle_separately(self) -> Result | None:
+        """Repeats each change in a transaction of its own, so that a data error fails only that one."""
+        for change in self._changes:
+            try:
+                with self._connection.round_trip() as trip:
+                    self._send(trip, [change])
+            except psycopg.Error as error:
+                if not faults.is_data_error(error):
+                    raise
+                change.error = faults.failure(error, self._server)
+                if change.moves is None:
+                    log.warning("a change to an event or a reply was not stored: %s", change.error)
+                else:
+                    self._hold_again(*change.moves)
+        with self._connection.round_trip() as trip:
+            return self._settle(trip, [])
+
     def _change(self, statement: str, values: Sequence[Any], queue: str | None = None) -> Change:
         self._changes.append(Change(statement, values, queue))
         return self._changes[-1]
+
+    def _move(self, statement: str, seq: int, values: Sequence[Any], notified: str | None = None) -> Change:
+        claim = self._in_hand[seq]
+        self._let_go(queue_of(claim.lane), seq)
+        change = self._change(statement, (self._session, claim.lane, seq, *values), notified)
+        change.moves = seq, claim
+        return change
 
     def _send(self, trip: RoundTrip, changes: list[Change]) -> None:
         for change in changes:
@@ -274,6 +340,17 @@ class Turn:
             if not lane.mine and not lane.claims:
                 self._notify.add(queue)  # another session waits for this lane
         return claim.lane
+
+    def _hold_again(self, seq: int, claim: Claim) -> None:
+        """Undoes ``_let_go``."""
+        subscription = self._subscriptions[queue_of(claim.lane)]
+        lane = subscription.lanes[claim.lane]
+        if not claim.left:
+            self._done[claim.lane][1].remove(claim.id)
+            lane.claims += 1
+        claim.left += 1
+        self._in_hand[seq] = claim
+        subscription.claimed(1, 0, lane.urgent)
 
     def _new_id(self) -> int:
         return self._session << 32 | next(self._numbers) & 0xFFFFFFFF

@@ -205,12 +205,12 @@ class SQLiteThread(SessionThread):
             if subscription.prefetch and not subscription.urgent:
                 subscription.urgent = ready(connection, subscription.id, URGENT)
 
-    def _lose(self, why: str) -> None:
+    def _lose(self, why: str, exclusive_until: float = 0.0) -> None:
         self._registered = False
         self._look_at = 0.0
         for subscription in self._subscriptions.values():
             subscription.held = subscription.hurried = 0
-        super()._lose(why)
+        super()._lose(why, exclusive_until)
 
     def _leave(self) -> None:
         if not self._registered:

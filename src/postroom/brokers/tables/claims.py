@@ -17,10 +17,13 @@ PLENTY: Final = 16 * 2**20
 
 
 class Lost(BrokerError):
-    """The session was removed by another one, which has given back what this one had in hand."""
+    """The session was removed by another one, which has released the events that this one held."""
 
     def __init__(self) -> None:
-        super().__init__(f"this process did not run for {LEASE:g} s, so other consumers got its events")
+        super().__init__(
+            f"this consumer's session has ended: the process did not run for {LEASE:g} s, or the database has crashed"
+            " or was replaced"
+        )
 
 
 class TableSubscription(Struct, eq=False):

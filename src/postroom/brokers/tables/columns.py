@@ -13,8 +13,15 @@ def message(event_id: str, body: bytes | str, headers: str | None, published: fl
 
 
 def encoded(headers: Headers) -> str | None:
-    """For the column ``headers``."""
-    return msgspec.json.encode(headers).decode() if headers else None
+    """For the column ``headers``. The JSON is ASCII, which a database of any encoding can store."""
+    if not headers:
+        return None
+    try:
+        return msgspec.json.encode(headers).decode("ascii")
+    except UnicodeError:
+        import json  # slower, and escapes all other characters
+
+        return json.dumps(headers, separators=(",", ":"))
 
 
 def decoded(column: str | None) -> Headers:

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from postroom.brokers.base import Refused
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
@@ -49,14 +50,15 @@ class Turn(Protocol):
 class Command(Struct):
     """What the session's loop asks of the session's thread.
 
-    ``act`` is called in a turn, and again in another one if that fails. ``answer`` gets whether it succeeded.
+    ``act`` is called in a turn, and again in another one if that fails. ``answer`` gets whether it succeeded, or
+    why the database has refused it.
     ``epoch``: that of the deliveries it is about, which void it when they are lost; None: it is about none.
     ``durable``: it has to be on disk before anything else happens.
     """
 
     act: Callable[[Turn], object]
     epoch: int | None = None
-    answer: "asyncio.Future[bool] | None" = None
+    answer: "asyncio.Future[bool | Refused] | None" = None
     durable: bool = True
 
 

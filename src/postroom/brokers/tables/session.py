@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 
-from postroom.brokers.base import Answer, Delivery, Listener, Question, Session
+from postroom.brokers.base import Answer, Delivery, Listener, Question, Refused, Session
 from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
@@ -32,6 +32,7 @@ class TableSession(Session):
         self._prefetch: dict[str, int] = {}
         self._kinds: dict[str, tuple[bool, bool, int]] = {}  # what else was said of each subscription
         self._epoch = 0  # of the deliveries that are in hand: grows when they are lost
+        self._exclusive_until = 0.0
         self._closed = False
 
     async def open(self) -> None:
@@ -61,21 +62,17 @@ class TableSession(Session):
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         """Replaces the event by a copy with these headers, due in ``delay`` seconds, in one transaction."""
-        if not self._let_go([delivery]):
-            return False
-        return await self._done(lambda turn: turn.replace(delivery.queue, delivery.tag, headers, delay))
+        return await self._move(delivery, lambda turn: turn.replace(delivery.queue, delivery.tag, headers, delay))
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         """Moves the event to the queue's dead letters with these headers, in one transaction."""
-        if not self._let_go([delivery]):
-            return False
-        return await self._done(lambda turn: turn.bury(delivery.queue, delivery.tag, headers))
+        return await self._move(delivery, lambda turn: turn.bury(delivery.queue, delivery.tag, headers))
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
         """Writes these headers onto the event, in one transaction."""
         if self._in_hand.get(delivery.tag) is not delivery:
             return False
-        return await self._done(lambda turn: turn.note(delivery.tag, headers))
+        return await self._done(lambda turn: turn.note(delivery.tag, headers)) is True
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
         """Puts the reply where its caller looks for it, in a transaction ahead of the acknowledgement or with it."""
@@ -90,6 +87,11 @@ class TableSession(Session):
         tags = self._let_go(deliveries)
         if tags:
             self._thread.commands.put(Command(lambda turn: turn.give_back(tags), self._epoch), urgent=True)
+
+    @property
+    def exclusive_until(self) -> float:
+        """As the session's thread has reported it with the last loss."""
+        return self._exclusive_until
 
     async def owed(self, queue: str) -> int:
         """1 if anything waits here that this session may take."""
@@ -114,11 +116,28 @@ class TableSession(Session):
         closing = self._loop.run_in_executor(None, self._broker.close)
         await asyncio.wait([self._thread.stop(), closing], timeout=CLOSING)
 
-    async def _done(self, act: Callable[[Turn], object]) -> bool:
+    async def _move(self, delivery: Delivery, act: Callable[[Turn], object]) -> bool:
+        """Has the thread move an event out of its place. Raises Refused, and then the event is still in hand."""
+        if not self._let_go([delivery]):
+            return False
+        epoch = self._epoch
+        result = await self._done(act)
+        if not isinstance(result, Refused):
+            return result
+        if epoch == self._epoch:
+            self._hold([delivery])
+        raise result
+
+    async def _done(self, act: Callable[[Turn], object]) -> bool | Refused:
         """Has the thread do this, and returns what came of it: False if the deliveries were lost."""
-        answer: asyncio.Future[bool] = self._loop.create_future()
+        answer: asyncio.Future[bool | Refused] = self._loop.create_future()
         self._thread.commands.put(Command(act, self._epoch, answer), urgent=True)
         return await answer
+
+    def _hold(self, deliveries: Sequence[Delivery]) -> None:
+        for delivery in deliveries:
+            self._in_hand[delivery.tag] = delivery
+            self._counts[delivery.queue] = self._counts.get(delivery.queue, 0) + 1
 
     def _let_go(self, deliveries: Sequence[Delivery]) -> dict[str, list[int]]:
         """Removes deliveries from the events in hand. Returns the tags of those that were there, by queue."""
@@ -141,9 +160,7 @@ class TableSession(Session):
         """Events were taken. Those of a queue unsubscribed meanwhile go back."""
         if self._closed:
             return
-        for delivery in deliveries:
-            self._in_hand[delivery.tag] = delivery
-            self._counts[delivery.queue] = self._counts.get(delivery.queue, 0) + 1
+        self._hold(deliveries)
         unwanted = [delivery for delivery in deliveries if delivery.queue not in self._prefetch]
         if unwanted:
             self.give_back(unwanted)
@@ -151,13 +168,26 @@ class TableSession(Session):
         if deliveries:
             self._listener.delivered(deliveries)
 
-    def lost(self, why: str) -> None:
-        """The broker has given the events in hand to others."""
+    def adopted(self, deliveries: list[Delivery]) -> None:
+        """The session has kept these events through a lost connection. The listener gets them even if it has
+        unsubscribed, because they may still be running."""
+        if not self._closed:
+            self._hold(deliveries)
+            self._listener.delivered(deliveries)
+
+    def lost(self, why: str, exclusive_until: float) -> None:
+        """The deliveries in hand are void."""
+        self._exclusive_until = exclusive_until
         self._epoch += 1
         self._in_hand.clear()
         self._counts.clear()
         if not self._closed:
             self._listener.lost(why)
+
+    def rewound(self) -> None:
+        """The database may have lost what was committed to it."""
+        if not self._closed:
+            self._listener.rewound()
 
     def regained(self) -> None:
         """Registered again."""

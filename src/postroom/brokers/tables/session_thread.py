@@ -118,19 +118,20 @@ class SessionThread(ABC):
         return self._taken
 
     def _carried_out(self, results: Sequence[object]) -> None:
-        """Answers all commands that were taken."""
+        """Answers all commands that were taken. A result may be ``Refused``."""
         taken, self._taken = self._taken, []
         for command, result in zip(taken, results, strict=True):
             self._answer(command, result)
 
-    def _lose(self, why: str) -> None:
-        """What was in hand is no longer the session's, which must register again."""
+    def _lose(self, why: str, exclusive_until: float = 0.0) -> None:
+        """What was in hand is no longer the session's, which must register again. ``exclusive_until``: see
+        ``Session``."""
         self._epoch += 1
         for command in self._taken:
             if command.epoch is not None:
                 self._answer(command, False)
         self._taken = [command for command in self._taken if command.epoch is None]
-        self._post(self._session.lost, why)
+        self._post(self._session.lost, why, exclusive_until)
 
     def _post(self, call: Callable[..., object], *values: object) -> None:
         """Has the loop call it. All calls come in order."""

@@ -1,0 +1,39 @@
+"""Keeps the sequences ahead of the numbers that the tables use.
+
+Logical replication does not copy sequences. If one starts again, new events overtake older ones, and their numbers
+collide with those of existing rows.
+"""
+
+from typing import Final
+
+MARGIN: Final = 10_000
+"""Numbers that are skipped when a sequence is advanced, because others may draw some at the same moment."""
+
+
+def _highest(table: str, group: str) -> str:
+    """SQL for the highest ``seq`` of a table whose primary key is ``(group, seq)``, with one index lookup a group."""
+    last = f"SELECT {group}, seq FROM postroom.{table} {{}} ORDER BY {group} DESC, seq DESC LIMIT 1"  # noqa: S608
+    return f"""(
+    WITH RECURSIVE ends (name, seq) AS (
+        ({last.format("")})
+        UNION ALL
+        SELECT previous.* FROM ends, LATERAL ({last.format(f"WHERE {group} < ends.name")}) previous
+    ) SELECT max(seq) FROM ends)"""  # noqa: S608
+
+
+# Only the owner of a table may read and set its sequence, unless that was granted. CASE fixes the order of the tests.
+_BEHIND: Final = f"""
+SELECT name, highest + {MARGIN} FROM (
+    SELECT pg_get_serial_sequence(relation, 'seq') AS name, highest FROM (VALUES
+        ('postroom.events', greatest({_highest("events", "lane")}, (SELECT max(seq) FROM postroom.positions))),
+        ('postroom.entries', {_highest("entries", "stream")}),
+        ('postroom.delayed', (SELECT max(seq) FROM postroom.delayed)),
+        ('postroom.dead', (SELECT max(seq) FROM postroom.dead))
+    ) used (relation, highest)
+) sequences
+WHERE CASE WHEN has_sequence_privilege(name, 'UPDATE') AND has_sequence_privilege(name, 'SELECT, USAGE')
+           THEN coalesce(pg_sequence_last_value(name), 0) < highest END
+"""  # noqa: S608
+
+ADVANCE: Final = f"SELECT setval(name, target) FROM ({_BEHIND}) behind (name, target)"  # noqa: S608
+"""Advances each sequence that is behind its table, if this role may."""

@@ -1,0 +1,120 @@
+"""Finds events that no claim would ever reach, and makes them ready again.
+
+The invariant is that every row in ``events`` is either held by a session or will be handed out. A claim relies on
+snapshots and sequence numbers for that, and ``epoch`` handles the known ways in which they lose their meaning. The
+sweep checks the invariant itself, so it also repairs causes that nobody has thought of, such as a partial restore.
+"""
+
+import logging
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from psycopg import errors
+
+from . import claims, sequences
+from .lanes import queue_of
+
+if TYPE_CHECKING:
+    from .connection import Connection
+
+log = logging.getLogger("postroom.postgresql")
+
+INTERVAL: Final = 10.0
+"""The least number of seconds between two sweeps of a session."""
+SHARE: Final = 0.01
+"""The share of its time that a session spends sweeping, at most."""
+TIMEOUT: Final = "1s"
+"""A search reads past deleted rows that an old transaction keeps. If they are millions, it gives up until the
+next."""
+
+_CLAIMED: Final = """
+SELECT unnest(seqs) FROM postroom.claims c
+WHERE c.lane = position.lane AND (holder IS NULL OR EXISTS (SELECT FROM postroom.sessions WHERE id = holder))
+"""
+_PASSED: Final = "SELECT seq FROM postroom.events e WHERE e.lane = position.lane AND e.seq <= position.seq"
+_POSITIONS: Final = """
+unnest($1::text[]) wanted (name), LATERAL (
+    SELECT * FROM postroom.positions WHERE lane = wanted.name ORDER BY place DESC LIMIT 1) position
+"""
+
+# One statement has one snapshot, so this needs no lock. $1 lanes
+_UNREACHABLE: Final = f"""
+SELECT lane, number FROM {_POSITIONS}, LATERAL (
+    SELECT count(*) AS number FROM (
+        {_PASSED} EXCEPT {_CLAIMED} EXCEPT SELECT seq FROM {claims.late_events("position.lane", "position")} e
+    ) missed
+) unreachable WHERE number > 0
+"""  # noqa: S608
+
+# A look for new events sees only those that this server has committed itself. $1 lanes
+_WAITING: Final = """
+SELECT name FROM unnest($1::text[]) name WHERE (
+    SELECT true FROM postroom.events WHERE lane = name AND seq > coalesce((
+        SELECT seq FROM postroom.positions WHERE lane = name ORDER BY place DESC LIMIT 1), 0)
+    LIMIT 1)
+"""
+
+# Everything up to the position that is in no claim goes into claims without a holder, and the position gets a
+# snapshot of this server. $1 the lane, as a list
+_REPAIR: Final = f"""
+WITH newest AS MATERIALIZED (
+    SELECT position.* FROM {_POSITIONS}
+), missed AS MATERIALIZED (
+    SELECT lane, place, missed.seq, row_number() OVER (ORDER BY missed.seq) AS number
+    FROM newest position, LATERAL ({_PASSED} EXCEPT {_CLAIMED}) missed
+), orphans AS (
+    DELETE FROM postroom.claims
+    WHERE lane = ANY ($1) AND holder IS NOT NULL AND NOT EXISTS (SELECT FROM postroom.sessions WHERE id = holder)
+), ready AS (
+    INSERT INTO postroom.claims (id, place, lane, seqs)
+    SELECT {claims.UNHELD_ID}, 0, lane, array_agg(seq ORDER BY seq) FROM missed GROUP BY lane, (number - 1) / 1000
+)
+UPDATE postroom.positions SET seen = pg_current_snapshot() WHERE (lane, place) IN (SELECT lane, place FROM newest)
+"""  # noqa: S608
+
+
+class Sweep:
+    """The periodic sweep of one session. ``due``: when it should run next, by ``time.monotonic``."""
+
+    def __init__(self) -> None:
+        self.due = 0.0
+
+    def run(self, connection: "Connection", lanes: Sequence[str]) -> set[str]:
+        """Repairs these lanes where necessary. Returns those that have ready events. Raises psycopg.Error."""
+        began = time.monotonic()
+        try:
+            with connection.round_trip() as trip:
+                trip.execute("SELECT set_config('statement_timeout', $1, true)", (TIMEOUT,))
+                trip.execute(sequences.ADVANCE)
+                broken = trip.execute(_UNREACHABLE, (lanes,))
+                waiting = trip.execute(_WAITING, (lanes,))
+        except errors.QueryCanceled:
+            return set()
+        finally:
+            now = time.monotonic()
+            self.due = now + max(INTERVAL, (now - began) / SHARE)
+        ready = {lane for (lane,) in waiting.fetchall()}
+        for lane, number in broken.fetchall():
+            _repair(connection, lane)
+            ready.add(lane)
+            text = (
+                "%d events of %s were out of every consumer's reach, as after a partial restore; they are ready again"
+            )
+            log.warning(text, number, queue_of(lane))
+        return ready
+
+
+def unreachable(connection: "Connection") -> dict[str, int]:
+    """Counts the events that violate the invariant, by queue. Changes nothing. Raises psycopg.Error."""
+    lanes = [lane for (lane,) in connection.execute("SELECT DISTINCT lane FROM postroom.positions")]
+    found: dict[str, int] = {}
+    for lane, number in connection.execute(_UNREACHABLE, (lanes,)):
+        found[queue_of(lane)] = found.get(queue_of(lane), 0) + number
+    return found
+
+
+def _repair(connection: "Connection", lane: str) -> None:
+    with connection.round_trip() as trip:
+        trip.execute(claims.LOCK, (claims.lock_of(connection.server.schema, lane),))
+        trip.execute(_REPAIR, ([lane],))
