@@ -7,7 +7,7 @@ import threading
 from contextvars import ContextVar
 from decimal import getcontext
 
-from postroom import BatchWorker, Worker, assign_queue
+from postroom import BatchWorker, Queue, Worker, assign_queue
 
 from .acts import folder, gate, note
 
@@ -82,3 +82,9 @@ def handles_in_loop(event: int) -> None:
 
     asyncio.run(handle())
     note("end", n="handles_in_loop")
+
+
+@assign_queue(Queue("quotes", str, max_attempts=1))
+def quotes(text: str) -> None:
+    note("begin", n="quotes")
+    raise ValueError(text)

@@ -25,6 +25,7 @@ def test_all_together(stage: Stage) -> None:
     stage.until(lambda: set(stage.ns()) == set(QUEUES) and all(map(stage.empty, QUEUES)))
     assert "attempt 1 failed" not in stage.log()
     assert "cannot start" not in stage.log()
+    assert "runs again, and no attempt is counted" in stage.log()
     # New code needs no second failure to know who needs the main thread.
     moves = stage.log().count("needs the main thread")
     consumer.send_signal(signal.SIGHUP)
@@ -64,3 +65,10 @@ def test_one_needs_the_main_thread_when_new_code_has_taken_over(stage: Stage) ->
     stage.until(lambda: stage.ns() == ["signals"] and stage.empty("signals"))
     stage.until(lambda: len(children(consumer.pid)) == 2)
     assert stage.stop(consumer) == 0
+
+
+def test_the_text_of_an_exception_gives_no_further_attempt(stage: Stage) -> None:
+    stage.publish("quotes", "signal only works in main thread of the main interpreter")
+    stage.consumer("--queue", "quotes", "--queue", "signals", app=APP)
+    stage.until(lambda: stage.dead("quotes"))
+    assert stage.ns("begin") == ["quotes"]

@@ -29,6 +29,7 @@ from postroom.policy.retry import restart_delay
 from .deliveries import Deliveries
 from .executor_process import ExecutorProcess, Executors
 from .in_flight import InFlightEvent
+from .log import name as event_name
 from .quarantine import Quarantine
 from .queue_state import QueueState
 from .time_limits import TimeLimits
@@ -221,14 +222,21 @@ class ExecutorPool:
                     executor.send(Recall(name))
 
     def _place_anew(self, executor: ExecutorProcess, failed: Failed) -> None:
-        """The worker needs the main thread, which it does not have in this executor. So the event runs again in
-        another one, and this was no attempt."""
+        """The worker seems to need the main thread, so its queue moves to another executor. If that need is certain,
+        the event runs again there and no attempt is counted. Otherwise the event has failed like any other."""
         if failed.queue in self.names and not self.stopping:
             if len(self.declarations) > 1:
-                self._give_away({failed.queue: failed.error + "\n" + failed.traceback})
+                self._give_away({failed.queue: "its worker needs the main thread"})
             else:  # it is the last one that this executor serves, and has the next one for itself
                 executor.end()
-        for queue in self._settlement.wait_again(executor.take(failed.places)):
+        if not failed.needs_main_thread:
+            self._finished(executor, failed)
+            return
+        events = executor.take(failed.places)
+        for event in events:
+            text = "%s runs again, and no attempt is counted, because it did not have the main thread: %s"
+            log.warning(text, event_name(event.delivery), failed.error)
+        for queue in self._settlement.wait_again(events):
             queue.feed()
 
     def cannot_start(self, reasons: dict[str, str]) -> None:
@@ -371,7 +379,7 @@ class ExecutorPool:
             if not executor.stopping:
                 self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
             self._failures += 1
-            if not self._able:
+            if not self._able and not executor.alone:  # an ordinary executor may still be starting
                 for queue in self.served:
                     self._deliveries.unsubscribe(queue)
         elif not executor.stopping:
@@ -387,7 +395,7 @@ class ExecutorPool:
 
 
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
-    """Whether the worker has failed because it does not have the main thread."""
+    """Whether the worker may have failed because it does not have the main thread."""
     if not executor.shared or executor.alone or failed.kind != "failed":
         return False
-    return wants_main_thread(f"{failed.error}\n{failed.traceback}")
+    return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

@@ -7,6 +7,7 @@ from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import WENT_ON, Bury, Drop, EventCancelled, NeedsNewerCode, Retry
 
+from .main_thread import needs_main_thread
 from .protocol import Failed
 
 
@@ -51,7 +52,9 @@ def failure(
         trace = exception_text.of_worker(error) if traced else ""
         went_on = WENT_ON in vars(error)
         rules_of_its_own = rule.max_attempts, rule.backoff
-        return Failed(kind, text, trace, after, seconds, *rules_of_its_own, went_on, queue=queue, places=[place])
+        failed = Failed(kind, text, trace, after, seconds, *rules_of_its_own, went_on, queue=queue, places=[place])
+        failed.needs_main_thread = kind == "failed" and needs_main_thread(error)
+        return failed
     except BaseException as broken:  # noqa: BLE001 - see above
         text = f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})"
         return Failed("failed", text, "", 0.0, seconds, queue=queue, places=[place])

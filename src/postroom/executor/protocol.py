@@ -33,7 +33,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 5
+PROTOCOL = 6
 """Raise it when the messages or the scoreboard change. If Postroom is updated while a consumer runs, the executors
 that it starts have the new code. They refuse, and the consumer ends. Every version must understand ``Start`` and
 ``StartFailed`` for that."""
@@ -153,10 +153,12 @@ class Done(Struct, tag=7, array_like=True):
 
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
-    """Up: this event was not consumed. ``places`` has only its own."""
+    """Up: this event was not consumed. ``places`` has only its own. ``needs_main_thread``: Python or a library has
+    refused to work on the worker's thread."""
 
     queue: str
     places: list[int]
+    needs_main_thread: bool = False
 
 
 class Stop(Struct, tag=9, array_like=True):

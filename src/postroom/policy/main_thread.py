@@ -1,4 +1,8 @@
-"""Which workers need the main thread of their process."""
+"""Which workers may need the main thread of their process, judging by the text of an error.
+
+A text is only a hint. It may give a queue an executor of its own, which is harmless, but never decides whether an
+event runs again: ``executor/main_thread.py`` does that.
+"""
 
 import re
 from typing import Final
