@@ -7,14 +7,16 @@ import pika
 import pytest
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import new_queue
+from tests.proxy import Proxy
 from tests.rabbit import RabbitNode
 from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq import control, topology
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.rabbitmq.shards import Shard
-from postroom.wire.headers import KEY, LIMIT_KEY
+from postroom.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.wire.message import Message, new_id
 
 pytestmark = pytest.mark.rabbitmq
@@ -226,3 +228,76 @@ def test_delayed_events_wait_for_deleted_shards(
     eventually(lambda: broker.without_queue().get(queue) == 1, "it is due")
     assert [each.id for _, each in broker.peek_delayed(queue, 10)] == [event.id]
     assert broker.cancel(queue, event.id, running=False)
+
+
+def test_a_shard_is_taken_over_after_its_former_consumer_has_had_time_to_stop(
+    broker: RabbitMQBroker, queue: str, rabbit_node: RabbitNode
+) -> None:
+    proxy = Proxy(rabbit_node.port)
+    sent = [Message(new_id(), b"{}", {KEY: "a"}, time.time()) for _ in range(3)]
+    broker.publish(queue, sent, 0, 30)
+    first, second = Consumer(RabbitMQBroker(proxy.through(rabbit_node.url), None)), Consumer(broker)
+    first.subscribe_ordered(queue, 10)
+    first.next(queue, 3)
+    second.subscribe_ordered(queue, 10)
+    cut = time.monotonic()
+    proxy.close()
+    assert [each.message.id for each in second.next(queue, 3)] == [each.id for each in sent]
+    assert time.monotonic() - cut >= 3
+    first.close()
+    second.close()
+
+
+def test_a_consumer_gets_its_own_events_back_at_once(
+    broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER", 3600)
+    broker.publish(queue, [Message(new_id(), b"{}", {KEY: "a"}, time.time())], 0, 30)
+    consumer = Consumer(broker)
+    consumer.subscribe_ordered(queue, 10)
+    consumer.give_back(consumer.next(queue, 1))
+    assert consumer.next(queue, 1)
+    consumer.close()
+
+
+def urgent_events(count: int) -> list[Message]:
+    return [Message(new_id(), b"{}", {LIMIT_KEY: "a", URGENT: True}, time.time()) for _ in range(count)]
+
+
+def test_urgent_events_of_an_empty_shard_come_in_order(broker: RabbitMQBroker, queue: str) -> None:
+    broker.publish(queue, sent := urgent_events(5), 0, 30)
+    consumer = Consumer(broker)
+    consumer.subscribe_limited(queue, 10)
+    assert [each.message.id for each in consumer.next(queue, 5)] == [each.id for each in sent]
+    consumer.close()
+
+
+def test_a_standby_passes_on_no_urgent_events(
+    broker: RabbitMQBroker,
+    queue: str,
+    foreign: "pika.adapters.blocking_connection.BlockingChannel",
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Two consumers take up a shard at the same time, and RabbitMQ chooses one for each of its two queues."""
+    broker.publish(queue, urgent_events(3), 0, 30)
+    shard = topology.place(queue, {LIMIT_KEY: "a"})
+    foreign.basic_consume(shard, lambda *_: None)
+    count, misled = RabbitMQSession.count, []
+
+    async def count_too_early(session: RabbitMQSession, connection: Connection, name: str) -> tuple[int, int]:
+        if name == shard and not misled:
+            misled.append(name)
+            return 0, 0
+        return await count(session, connection, name)
+
+    monkeypatch.setattr(RabbitMQSession, "count", count_too_early)
+    standby = Consumer(broker)
+    standby.subscribe_limited(queue, 10)
+
+    def consumers_of_urgent() -> int:
+        assert standby.rest() == []
+        return foreign.queue_declare(topology.urgent(shard), passive=True).method.consumer_count or 0
+
+    eventually(lambda: consumers_of_urgent() == 1, "it has taken up the shard")
+    eventually(lambda: consumers_of_urgent() == 0, "it has left the urgent events to the active consumer")
+    standby.close()

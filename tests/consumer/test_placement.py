@@ -139,6 +139,20 @@ def test_suspects_of_the_others_run_alone(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
+def test_a_suspect_whose_worker_cannot_start_goes_back_marked(stage: Stage) -> None:
+    stage.consumer("--all", app=APP)
+    stage.publish("sms", {"n": 3, "do": "gate"})
+    stage.until(lambda: 3 in stage.ns("begin"))
+    away(stage, "sms")
+    stage.publish("sound", {"n": 1, "do": "segfault"})
+    stage.until(lambda: stage.broker.peek("sms", 1))
+    assert h.marked(stage.broker.peek("sms", 1)[0].headers)
+    stage.open_gate()
+    mended(stage, "sms")
+    stage.until(lambda: stage.dead("sound") and stage.empty("sms"))
+    assert (stage.ns(), attempts(stage, 3)) == ([3], [1, 1])
+
+
 def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
     stage = either
     for queue in QUEUES:

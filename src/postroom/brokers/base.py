@@ -281,8 +281,9 @@ class Session(ABC):
         caller's deadline ends its wait."""
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        """Changes the headers of an event with a key, without moving it. If it is delivered again, it has them. False
-        if this broker cannot do that, or if the connection was lost."""
+        """Changes the headers of an event without moving it. If it is delivered again, it has them. False if this
+        broker cannot do that, or if the connection was lost. Every broker must keep the header ``SUSPECT`` of an
+        event without a key, or an event that kills its consumer is never buried."""
         return False
 
     @abstractmethod

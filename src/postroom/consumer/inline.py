@@ -25,6 +25,7 @@ from postroom.executor.protocol import (
 )
 from postroom.queues import dead_letter, registry
 from postroom.wire.event import at_work
+from postroom.wire.headers import marked
 from postroom.wire.message import Headers
 
 from .deliveries import Deliveries
@@ -101,7 +102,9 @@ class InlineConsumer:
 
     def _run_alone(self, event: InFlightEvent) -> None:
         """Every event runs alone here."""
-        self.deliveries.queues[event.delivery.queue].add(event)
+        queue = self.deliveries.queues[event.delivery.queue]
+        queue.forget_suspect(event)
+        queue.add(event)
         self._changed.set()
 
     async def _next(self) -> Job | None:
@@ -116,6 +119,9 @@ class InlineConsumer:
                     if events := self.take(queue):
                         for event in events:
                             event.state = State.RUNNING
+                        for event in events:
+                            if marked(event.delivery.message.headers):
+                                await self.settlement.note_alone(event)
                         return partial(self.consume, queue, events)
             elif self._finishing is None:
                 self._finishing = self._loop.create_task(self._finish())

@@ -5,10 +5,13 @@ Such a suspect comes about in two ways:
 - Several events ran when an executor died. Each of them, or each half of a batch, runs again alone:
   ``QueueState.alone``.
 - The event came back twice without an outcome because its consumer was gone, or it has killed an executor before.
-  Then a header marks it. If a marked event comes back without an outcome again, that counts as a crash.
+  Then a header marks it.
 
-So a consumer must never hold a marked event that does not run: it would be blamed for another one's crash. Of the
-marked events that arrive, one may run as soon as the others have gone back, as copies that arrive a little later.
+Just before a marked event starts, the broker notes that. If it then comes back without an outcome, that counts as a
+crash. A return alone proves nothing: lost connections and cancelled subscriptions also return events that never ran.
+
+Older versions count every return of a marked event. So a consumer holds only one: it may run as soon as the others
+have gone back, as copies that arrive a little later.
 """
 
 import asyncio
@@ -42,19 +45,12 @@ def is_suspect(event: InFlightEvent, queue: QueueState, in_flight: InFlight, set
     # After an outage all events that were held come back, and none of them is to blame.
     blameless = queue.after_outage or queue.outlasts
     returns = 0 if blameless else in_flight.returns_by_others(event.delivery)
-    marked, often = h.marked(headers), returns >= RETURNS
+    often = returns >= RETURNS
+    # If others of its key wait behind it, it is never replaced by a marked copy.
     keeps_place = queue.order_of(event) is not None
-    if keeps_place:
-        # Others of its key wait behind it, so it is never replaced by a marked copy. Instead the broker has noted, if
-        # it can, after how many returns the event began to run alone.
-        alone = marked or (often and h.HELD not in headers)
-        crashed = returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns
-    else:
-        alone, crashed = marked, marked and returns > 0
-    if crashed:
-        headers.pop(h.SUSPECT, None)
+    if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see ``Settlement.note_alone``
         settlement.crashed(event, "ended together with its consumer")
-    elif alone:
+    elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
         queue.run_alone(event)
     elif often and not keeps_place:
         settlement.mark_suspect(event)
@@ -74,6 +70,8 @@ class Quarantine:
         self._deliveries = deliveries
         self._settlement = deliveries.settlement
         self._timers = Timers()
+        self._unnoted: InFlightEvent | None = None  # the broker must note its start
+        self._noting = False
 
     # Which events are suspects
 
@@ -100,7 +98,7 @@ class Quarantine:
         if self._is_free():
             queue.awaits_suspect = True
             # In the next turn of the loop, all that arrived with it are on their way back.
-            then = partial(self._settlement.after_these, partial(self._others_are_back, event, queue))
+            then = partial(self._settlement.after_these, partial(self._keep, event, queue))
             asyncio.get_running_loop().call_soon(then)
             return
         self.open()
@@ -121,19 +119,11 @@ class Quarantine:
             return False
         return not any(executor.alone and executor.events for executor in self._executors.all)
 
-    def _others_are_back(self, event: InFlightEvent, queue: QueueState) -> None:
-        if queue.order_of(event) is None:
-            self._keep(event, queue)
-        else:
-            # A marked copy would lose its place. Instead the broker notes, if it can, that the event begins to run
-            # alone.
-            noted = self._settlement.note_alone(event, partial(self._keep, event, queue))
-            self._settlement.start(noted)
-
     def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
         queue.awaits_suspect = False
         # Meanwhile the broker may have taken it back, or somebody may have cancelled it.
         if event.held and event.state is State.WAITING and self._settlement.wait_again([event], alone=True):
+            self._unnoted = event
             queue.feed()
 
     # Running them
@@ -147,15 +137,26 @@ class Quarantine:
         elif queues:
             self._timers.at("limits", LIMITS, self.feed)
         executor = self.executor
-        if executor is None or not executor.able or executor.events:
+        if executor is None or not executor.able or executor.events or self._noting:
             return
-        if queue is not None:
+        if queue is not None and queue.alone[0][0] is self._unnoted:
+            self._noting = True
+            self._settlement.start(self._note(self._unnoted))
+        elif queue is not None:
             events = queue.alone.popleft()
+            queue.forget_suspect(events[0])
             if queue.throttling is not None:
                 queue.throttling.started(events[0])
             self._pool.run(executor, queue.name, events)
         else:
             self._timers.at("dismiss", LINGERS, self._dismiss)
+
+    async def _note(self, event: InFlightEvent) -> None:
+        await self._settlement.note_alone(event)
+        self._noting = False
+        if self._unnoted is event:
+            self._unnoted = None
+        self.feed()
 
     def _has_room(self, queue: QueueState) -> bool:
         """Whether the limits of the queue let its next group run."""

@@ -20,6 +20,7 @@ from .rate_limits import RateLimits
 MOST_RETRYING: Final = 1000  # events that may wait for a retry in their place, beyond the prefetch
 MOST_BESIDE_SUSPECTS: Final = 20
 SUSPECT_SECONDS: Final = 30.0
+MOST_SUSPECTED: Final = 1000  # suspects that are remembered; the oldest are forgotten first
 
 
 WithExecutors = Callable[["QueueState"], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
@@ -70,6 +71,7 @@ class QueueState:
         self._urgent = 0  # how many events wait up to the last urgent one
         self._in_a_row = 0  # urgent ones that end there, or that have started since another one did
         self._suspects_until = float("-inf")
+        self._suspected: dict[str, None] = {}  # ids, the oldest first
 
     @property
     def is_batch(self) -> bool:
@@ -211,6 +213,22 @@ class QueueState:
         gone = [self.waiting.pop() for _ in range(len(self.waiting) - most)][::-1]
         self._urgent = min(self._urgent, most)
         return gone
+
+    # Suspects. They are remembered by their ids, so they stay suspects if they go back to the broker and come again.
+
+    def suspect(self, event: InFlightEvent) -> None:
+        """The event must run alone."""
+        self._suspected[event.delivery.message.id] = None
+        if len(self._suspected) > MOST_SUSPECTED:
+            del self._suspected[next(iter(self._suspected))]
+
+    def is_suspected(self, event: InFlightEvent) -> bool:
+        """Whether the event must run alone, and has not begun to."""
+        return event.delivery.message.id in self._suspected
+
+    def forget_suspect(self, event: InFlightEvent) -> None:
+        """The event begins to run alone, or a header marks it from now on."""
+        self._suspected.pop(event.delivery.message.id, None)
 
     # How many events to take
 

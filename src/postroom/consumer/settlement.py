@@ -111,6 +111,8 @@ class Settlement:
         fed = []
         for queue_name, its in held.items():
             queue = self._queues[queue_name]
+            if alone and len(its) == 1:  # half of a batch is not worth a run for each of its events
+                queue.suspect(its[0])
             if queue.prefetch is None:
                 self.give_back(its)
                 continue
@@ -192,6 +194,7 @@ class Settlement:
 
     def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
         """Replaces a suspect by a copy that is marked, and whose returns are counted from zero."""
+        self._queues[event.delivery.queue].forget_suspect(event)
         self._carry_out(event, policy.suspected(event.delivery.message, delay))
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
@@ -200,14 +203,15 @@ class Settlement:
         self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
-        """These were not started, and go back to their queues. A marked suspect goes back as a copy, because a plain
-        return would count as a crash."""
+        """These were not started, and go back to their queues. A suspect goes back as a marked copy, so that it runs
+        alone in any consumer."""
         plain = []
         for event in events:
             order = self._order_of(event)
             if order is not None:
                 order.withdrawn(event)
-            if order is None and h.marked(event.delivery.message.headers):
+            suspected = self._queues[event.delivery.queue].is_suspected(event)
+            if order is None and (suspected or h.marked(event.delivery.message.headers)):
                 self.mark_suspect(event)
             else:
                 plain.append(event)
@@ -303,12 +307,12 @@ class Settlement:
 
     # What takes a while
 
-    async def note_alone(self, event: InFlightEvent, act: Callable[[], None]) -> None:
-        """Has the broker note, if it can, that an event with a key is about to run alone. Then calls ``act``."""
+    async def note_alone(self, event: InFlightEvent) -> None:
+        """Has the broker note, if it can, that a suspect is about to run alone. Only then can it be blamed for the
+        end of this consumer."""
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
-        act()
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` when everything that is under way now is done, apart from the functions of ``on_buried``."""

@@ -146,8 +146,7 @@ def _again(message: Message, headers: Headers, delay: float, limits: Limits, mom
 
 
 def _cleared(headers: Headers) -> Headers:
-    """The event ran to its end and did not kill its executor. So it is no suspect any more, and has the code that it
-    needs."""
+    """The event has an outcome. So it is no longer a suspect, and has the code that it needs."""
     headers.pop(h.SUSPECT, None)
     headers.pop(h.NEWER_SINCE, None)
     return headers
@@ -162,7 +161,7 @@ def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> V
     first = h.moment(headers, h.FIRST_FAILED) or moment.now
     error = f"its executor {how}"
     fresh = h.rescheduled(headers, attempts=attempts, crashes=crashes, first_failed=first, last_error=error)
-    fresh.pop(h.NEWER_SINCE, None)
+    fresh = _cleared(fresh)  # from now on its crashes mark it
     fresh.pop(h.TRACEBACK, None)
     if crashes >= limits.max_crashes:
         return buried(fresh, f"it killed {crashes} executors; the last {how}", "", moment)

@@ -21,7 +21,7 @@ CRASHES: Final = "postroom-crashes"  # how many of these attempts killed the exe
 FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
 GENERATION: Final = "postroom-generation"  # how often it was rescheduled: tells a retry from a redelivery
 PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have rescheduled it before it could start
-SUSPECT: Final = "postroom-suspect"  # came back twice without any outcome: runs alone
+SUSPECT: Final = "postroom-suspect"  # it runs alone. A number: it has begun to, and that return is a crash
 HELD: Final = "postroom-held"  # seconds since the epoch: since when it is retried in place, its followers waiting
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
@@ -143,5 +143,6 @@ def revived(headers: Mapping[str, Header]) -> Headers:
 
 def marked(headers: Headers) -> bool:
     """The event is suspected of killing executors: it came back twice without an outcome, or has killed one. If it
-    comes back again without an outcome, that is counted. So a consumer that only held it returns it as a new copy."""
+    starts and comes back again without an outcome, that is counted. Older versions count every return, so a consumer
+    that only held it returns it as a new copy."""
     return bool(headers) and (SUSPECT in headers or number(headers, CRASHES) > 0)

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
 from postroom.threads import Lock, new_lock
 from postroom.wire.message import Headers, Message
@@ -127,7 +128,8 @@ class ConfirmChannel:
 
     async def republish(self, message: Message, headers: Headers, exchange: str, key: str) -> None:
         """Publishes a copy with these headers, in which long texts are cut to fit. Returns when RabbitMQ has
-        confirmed it: only then may the original be acknowledged. Raises BrokerError: TooLarge if it never will."""
+        confirmed it: only then may the original be acknowledged. Raises BrokerError: TooLarge if it never will,
+        Refused if the queue is full."""
         if not self.open:
             raise BrokerError(self.end)
         most = self.channel.connection.max_body
@@ -140,7 +142,7 @@ class ConfirmChannel:
             connection.write(self.frames([copy]))
         outcome = await copy.outcome
         if outcome is not Outcome.CONFIRMED:
-            raise BrokerError(outcome.value)
+            raise (Refused if outcome is Outcome.REFUSED else BrokerError)(outcome.value)
 
     # Resolving: the loop's thread
 

@@ -11,7 +11,7 @@ from postroom.errors import BrokerError
 from postroom.threads import in_background
 from postroom.wire.message import Message
 
-from . import delays, notices, topology
+from . import delays, notices, suspects, topology
 from .amqp.connection import Connection
 from .browse import visit
 from .delayed_events import due_in
@@ -49,6 +49,7 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await topology.declare_exchanges(connection)
         await topology.declare_control(connection)
         await delays.declare_ladder(connection)
+        await suspects.declare(connection)
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
     if keys:

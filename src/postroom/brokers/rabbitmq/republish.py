@@ -5,9 +5,9 @@ of their own, and acknowledgements go on.
 """
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from postroom.brokers.base import Delivery
+from postroom.brokers.base import Delivery, Refused
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
@@ -21,6 +21,8 @@ from .publisher import BLOCKED
 if TYPE_CHECKING:
     from .session import RabbitMQSession
 
+REFUSALS: Final = 3  # in a row, after which a queue counts as full; a change of its leader causes some too
+
 
 class Republisher:
     """Connects when it is first used, and again when it must."""
@@ -32,14 +34,17 @@ class Republisher:
         self._channels: dict[str, ConfirmChannel] = {}  # of queues that are declared
         self._replies: Channel | None = None
         self._delays_declared = False
+        self._refusals: dict[str, int] = {}  # in a row, by the queue that a copy enters first
 
     async def replace(self, delivery: Delivery, headers: Headers, place: str, delay: float = 0.0) -> bool:
         """Publishes a copy with these headers to ``place``, one of RabbitMQ's queues. Long texts in them are cut to
         fit, and a delay is rounded up to whole seconds. Raises Unsupported for one longer than ``delays.LONGEST``.
 
         Tries until the copy is confirmed, and then acknowledges the delivery. False if that became void before. If
-        RabbitMQ will never take the copy, it makes the delivery itself a dead letter."""
+        RabbitMQ will never take the copy, it makes the delivery itself a dead letter. Raises Refused if the queue is
+        full: an event that waited here for room would keep others from being delivered."""
         exchange, key = delays.way_in(place, delay) if delay > 0 else (topology.EXCHANGE, place)
+        first = exchange if delay > 0 else place
         subscription, tag = delivery.tag.subscription, delivery.tag
         waits = pauses()
         while subscription.holds(tag):
@@ -54,21 +59,28 @@ class Republisher:
             try:
                 sending.result()
             except TooLarge as error:
-                log.error(
-                    "%s %s is now a dead letter, as it is: no copy of it can be published: %s",
-                    delivery.queue,
-                    delivery.message.id,
-                    error,
-                )
-                subscription.reject(tag)
-                return True
+                return self.reject(delivery, error)
             except (BrokerError, SettingsError) as error:
+                if isinstance(error, Refused):
+                    self._refusals[first] = self._refusals.get(first, 0) + 1
+                    if self._refusals[first] >= REFUSALS:
+                        raise
                 self._session.warn_once(f"an event of {delivery.queue!r} cannot be put back: {error}")
                 await asyncio.wait([subscription.void], timeout=next(waits))
             else:
+                self._refusals.pop(first, None)
                 subscription.replaced(tag)
                 return True
         return False
+
+    def reject(self, delivery: Delivery, why: Exception) -> bool:
+        """Has RabbitMQ itself make the delivery a dead letter. False if the delivery is void."""
+        if not delivery.tag.subscription.holds(delivery.tag):
+            return False
+        text = "%s %s is now a dead letter, as it is: no copy of it can be published: %s"
+        log.error(text, delivery.queue, delivery.message.id, why)
+        delivery.tag.subscription.reject(delivery.tag)
+        return True
 
     async def _republish(self, delivery: Delivery, headers: Headers, exchange: str, key: str) -> None:
         queue = delivery.queue

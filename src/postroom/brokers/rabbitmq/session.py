@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.brokers.base import Cancel, Cancelling, Delivery, InHandLimit, Listener, Session
+from postroom.brokers.base import Cancel, Cancelling, Delivery, InHandLimit, Listener, Refused, Session
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire import headers as h
 from postroom.wire.message import Headers
@@ -25,9 +25,11 @@ from .io_thread import Background
 from .republish import Republisher
 from .shards import TURN, WINDOW, Shard, Share
 from .subscription import ADVICE, Subscription, Tag, in_hand_limit
+from .suspects import SuspectNotes
 
 POLL: Final = 60.0  # seconds between questions about pauses: a notice can be lost
 OLD_WINDOW: Final = 8  # events from each shard that a queue without keys still has
+WHILE_FULL: Final = 1.0  # seconds by which a copy is delayed if its queue is full
 COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a count is no reason to give up the connection
 
 
@@ -56,6 +58,8 @@ class RabbitMQSession(Session):
         self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
         self._shares: dict[str, Share] = {}  # of queues whose events have keys
         self._limited: set[str] = set()
+        self._ordered: set[str] = set()
+        self._notes = SuspectNotes(connect)
         self._cancelled = CancelledEvents(connect)
         self._closing = False
         self._said: set[str] = set()  # what has been logged since the last good connection
@@ -165,10 +169,33 @@ class RabbitMQSession(Session):
             # Those of other programs, and of accounts that may not bind the shards, come through the queue itself.
             for delivery in deliveries:
                 if not isinstance(delivery.tag.subscription, Shard):
-                    self._background.start(self._into_shard(delivery))
+                    self.move_into_shard(delivery)
             deliveries = [each for each in deliveries if isinstance(each.tag.subscription, Shard)]
+        if suspects := [each for each in deliveries if each.returns and self._needs_note(each)]:
+            self._background.start(self._deliver_with_notes(suspects))
+            deliveries = [each for each in deliveries if each not in suspects]
         if deliveries:
             self.listener.delivered(deliveries)
+
+    def _needs_note(self, delivery: Delivery) -> bool:
+        return h.marked(delivery.message.headers) and not self._keeps_place(delivery)
+
+    def _keeps_place(self, delivery: Delivery) -> bool:
+        return delivery.queue in self._ordered and h.KEY in delivery.message.headers
+
+    async def _deliver_with_notes(self, suspects: list[Delivery]) -> None:
+        """Delivers marked events that have come back. Those that had begun to run alone get the header that says
+        so."""
+        for delivery in await self._notes.started(suspects):
+            delivery.message.headers[h.SUSPECT] = delivery.returns
+        if held := self._without_cancelled([each for each in suspects if each.tag.subscription.holds(each.tag)]):
+            self.listener.delivered(held)
+
+    async def note(self, delivery: Delivery, headers: Headers) -> bool:
+        """As ``Session.note``, but only for the start of a suspect without a key: see ``suspects``."""
+        if self._keeps_place(delivery) or not h.number(headers, h.SUSPECT):
+            return False
+        return delivery.tag.subscription.holds(delivery.tag) and await self._notes.write(delivery)
 
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Deletes the events that were cancelled, and returns the others."""
@@ -178,10 +205,16 @@ class RabbitMQSession(Session):
         self.ack(gone)
         return [each for each in deliveries if each not in gone] if gone else deliveries
 
-    async def _into_shard(self, delivery: Delivery) -> None:
+    def move_into_shard(self, delivery: Delivery) -> None:
         """Moves an event of a limited queue to the shard of its key. Those of other programs get an empty key."""
+        self._background.start(self._into_shard(delivery))
+
+    async def _into_shard(self, delivery: Delivery) -> None:
         headers = {h.LIMIT_KEY: "", **delivery.message.headers}
-        await self._republisher.replace(delivery, headers, topology.place(delivery.queue, headers))
+        try:
+            await self._replace(delivery, headers, topology.place(delivery.queue, headers), 0.0)
+        except (Refused, ValueError) as error:
+            self._republisher.reject(delivery, error)
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         """As ``Session.ack``."""
@@ -198,18 +231,33 @@ class RabbitMQSession(Session):
                 self._background.start(subscription.give_back_when_aligned(tags))
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
-        """As ``Session.reschedule``; see ``Republisher.replace``."""
+        """As ``Session.reschedule``; see ``Republisher.replace``. Raises Refused if the delay queues are full."""
+        return await self._replace(delivery, headers, self._place(delivery, headers), delay)
+
+    def _place(self, delivery: Delivery, headers: Headers) -> str:
+        """The queue in RabbitMQ for a copy of this event. The delay queues can reach it."""
         share = self._shares.get(delivery.queue)
         sharded = share is not None and share.gets_delayed
         place = topology.place(delivery.queue, headers) if sharded else delivery.queue
         its = delivery.tag.subscription
-        if h.urgent(headers) and its.has_urgent and its.queue == place:
-            place = topology.urgent(place)
-        return await self._republisher.replace(delivery, headers, place, delay)
+        return topology.urgent(place) if h.urgent(headers) and its.has_urgent and its.queue == place else place
+
+    async def _replace(self, delivery: Delivery, headers: Headers, place: str, delay: float) -> bool:
+        try:
+            return await self._republisher.replace(delivery, headers, place, delay)
+        except Refused:
+            if delay > 0:
+                raise
+        # The queue is full, and only its consumers can make room. So the copy must not wait for that in their hands.
+        return await self._republisher.replace(delivery, headers, self._place(delivery, headers), WHILE_FULL)
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
-        """As ``Session.bury``; long texts in ``headers`` are cut to fit."""
-        return await self._republisher.replace(delivery, headers, topology.dead(delivery.queue))
+        """As ``Session.bury``; long texts in ``headers`` are cut to fit. If the queue of dead letters is full,
+        RabbitMQ keeps the event, without these headers, until there is room."""
+        try:
+            return await self._republisher.replace(delivery, headers, topology.dead(delivery.queue))
+        except Refused as error:
+            return self._republisher.reject(delivery, error)
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
         """As ``Session.reply``."""
@@ -226,6 +274,8 @@ class RabbitMQSession(Session):
         """As ``Session.subscribe``."""
         if limited:
             self._limited.add(queue)
+        if ordered:
+            self._ordered.add(queue)
         subscription = self._subscriptions.get(queue)
         fresh_queue = subscription is None
         if subscription is None:
@@ -288,8 +338,11 @@ class RabbitMQSession(Session):
                 return
             # This queue alone cannot be consumed, perhaps for a while.
             self.warn_once(f"the queue {subscription.queue!r} cannot be consumed: {error}")
-            subscription.lose()
-            self._try_later(subscription)
+            channel = subscription.lose()
+            if channel is not None and channel.open:  # RabbitMQ would go on delivering to it
+                self.taken_back(subscription, channel, str(error))
+            else:
+                self._try_later(subscription)
 
     async def _connection_of(self, subscription: Subscription, connection: Connection) -> Connection:
         """Each queue takes a channel, and the broker may allow few on a connection: half of them are for queues. The

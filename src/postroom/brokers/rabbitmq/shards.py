@@ -4,6 +4,9 @@ A queue with ``order_by`` or limits has 16 shards, and all events of a key go to
 by one session at a time. Each session takes up shards that nobody consumes until it has its share of them, and gives
 up what it has beyond that, so the shares adapt when sessions come and go. If two take up one shard at the same time,
 RabbitMQ hands its events to one of them only, so the order is kept, and the other one gives it up.
+
+The urgent events of a shard are in a second queue, for which RabbitMQ may choose the other session. So a session
+passes urgent events on only after an event from the shard itself has shown that it is the shard's active consumer.
 """
 
 import asyncio
@@ -12,7 +15,9 @@ import random
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from . import topology
+from postroom.brokers.base import Delivery
+
+from . import delays, topology
 from .amqp.connection import Channel, Connection
 from .amqp.frames import Delivered
 from .declaring import probably_exists
@@ -29,6 +34,14 @@ shard wait too."""
 TURN: Final = 1.0  # seconds, on average, between two adjustments of the shares
 LEAVING: Final = 0.02  # seconds between looks whether all that is worked on has ended
 LOOKED_AT: Final = 8  # shards whose consumers are counted in one adjustment
+TAKEOVER: Final = 3.0
+"""Seconds for which a session passes nothing on from a shard whose events another consumer had in hand. If that one
+has lost its connection, it needs this time to stop them."""
+
+STANDBY: Final = 2.0
+"""Seconds for which a session with urgent events of a shard waits for an event from the shard itself. If none comes,
+another session is the active consumer."""
+
 MOVES: Final = 3
 """When a shard is given up, RabbitMQ counts a return for each event that was in hand. So many returns after the first
 do not mean a crash yet."""
@@ -42,10 +55,17 @@ class Shard(Subscription):
     def __init__(self, queue: str, events_of: str, session: "RabbitMQSession") -> None:
         self._kept = 0  # events that the listener gave back, or never got
         self._leaving = False
+        self._waiting: list[Delivery] = []  # in hand, and not passed on yet
+        self._deadline: asyncio.TimerHandle | None = None  # of that wait
+        self._probe: str | None = None  # the id of the urgent event that was moved into the shard
+        self._had: dict[tuple[str, int], Tag] = {}  # recent deliveries, by the event's id and its returns
+        self._inherited = False  # events have come that another consumer had in hand
+        self._taken_over = 0.0  # when the former consumer has stopped its events, by the loop's clock
+        self._urgent_keys = (topology.urgent(queue).encode(), delays.word(topology.urgent(queue)).encode())
         super().__init__(queue, session)
         self.events_of = events_of
         self.came = False  # an event, since the last adjustment
-        self._active = False  # an event has come, so RabbitMQ hands them to this consumer and to no other
+        self._active = False  # an event has come from the shard itself, so RabbitMQ gives them to no other consumer
         self.beyond = 1  # whatever the limits let start may start
 
     @property
@@ -83,20 +103,74 @@ class Shard(Subscription):
     def _clear(self) -> None:
         super()._clear()
         self._kept = 0
-        self.came = self._active = False
+        self.came = self._active = self._inherited = False
+        self._probe = None
+        self._end_wait()
 
     def _on_messages(self, channel: Channel, taken: list[Delivered]) -> None:
         if channel is not self._channel:
             return
-        self.came = self._active = True
-        if self._leaving or self.wanted is None or self.paused is not False:
-            self._acks.delivered([tag for tag, *_ in taken])
-            self._kept += len(taken)
-        else:
-            super()._on_messages(channel, taken)
+        self.came = True
+        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key in taken):
+            self._active = True
+            self._taken_over = channel.connection.loop.time() + TAKEOVER
+        super()._on_messages(channel, taken)
 
-    def _returns(self, count: int) -> int:
-        return count if count <= 1 else max(1, count - MOVES)
+    def _pass_on(self, deliveries: list[Delivery]) -> None:
+        """Keeps the events until this session is the only one that works on the shard."""
+        loop = asyncio.get_running_loop()
+        self._note_returns(deliveries)
+        if self._leaving or self.wanted is None or self.paused is not False:
+            self._kept += len(deliveries)
+            return
+        if not self._active:
+            self._waiting += deliveries
+            self._deadline = self._deadline or loop.call_later(STANDBY, self.give_up)
+            self._session.realign(self)
+            return
+        deliveries = self._end_wait() + deliveries
+        if self._probe is not None:  # it was the first of the urgent events
+            deliveries.sort(key=lambda delivery: delivery.message.id != self._probe)
+        if self._inherited and loop.time() < self._taken_over:
+            self._waiting = deliveries
+            self._deadline = loop.call_at(self._taken_over, self._pass_on, [])
+        else:
+            self._probe = None
+            super()._pass_on(deliveries)
+
+    def _note_returns(self, deliveries: list[Delivery]) -> None:
+        """Notices events that another consumer had last, and takes ``MOVES`` off their returns."""
+        for delivery in deliveries:
+            count = delivery.returns
+            self._had[delivery.message.id, count] = delivery.tag
+            if count:
+                self._inherited = self._inherited or (delivery.message.id, count - 1) not in self._had
+                delivery.returns = max(1, count - MOVES)
+        if len(self._had) > 4 * WINDOW:
+            self._had = {event: tag for event, tag in self._had.items() if self.holds(tag)}
+
+    def _end_wait(self) -> list[Delivery]:
+        """Removes and returns the events that wait."""
+        if self._deadline is not None:
+            self._deadline.cancel()
+        waiting, self._waiting, self._deadline = self._waiting, [], None
+        return waiting
+
+    async def align(self, connection: Connection) -> None:
+        """Also finds out whether this session is the active consumer, if only urgent events have come. RabbitMQ does
+        not tell that. So if the shard is empty, the first urgent event moves there, where only that consumer gets
+        it."""
+        await super().align(connection)
+        if self._needs_probe:
+            ready, _ = await self._session.count(connection, self.queue)
+            if not ready and self._needs_probe:
+                probe = self._waiting.pop(0)
+                self._probe = probe.message.id
+                self._session.move_into_shard(probe)
+
+    @property
+    def _needs_probe(self) -> bool:
+        return bool(self._waiting) and not self._active and self._probe is None and self.aligned
 
     async def _declare(self, connection: Connection) -> None:
         # The share has declared all of them. That takes long, and need not be done for each.
@@ -106,6 +180,7 @@ class Shard(Subscription):
     async def _cancel(self, consumer: str | None) -> None:
         channel = self._channel
         self._leaving = True
+        self._kept += len(self._end_wait())
         try:
             self._session.listener.recalled(self.events_of, lambda delivery: delivery.tag.subscription is self)
             while channel is self._channel and self._acks.in_hand > self._kept:

@@ -26,6 +26,7 @@ TOGETHER: Final = 100  # acknowledgements that are sent at once without waiting 
 GATHERING: Final = 0.005  # seconds in which acknowledgements are gathered
 ALONE: Final = 0.05  # seconds that an acknowledgement waits for earlier deliveries, to be sent together with theirs
 LONGEST_PAUSE: Final = 15.0  # between attempts to subscribe
+BUSY: Final = 0.25  # seconds without room and without progress, after which urgent events are left to others
 SOUND: Final = 5.0  # seconds after which a subscription that is lost counts as the first in a row
 
 
@@ -73,6 +74,7 @@ class Subscription:
         self._align_lock = asyncio.Lock()
         self._consumers = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._busy: asyncio.TimerHandle | None = None  # ends the subscription to urgent events
         self._channel: Channel | None = None
         self._may_not_take_urgent = False
         self._clear()
@@ -90,6 +92,7 @@ class Subscription:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._cancel_busy()
 
     def lose(self) -> Channel | None:
         """All that was delivered is void. Returns the channel, which must be closed if the broker has not done so."""
@@ -159,10 +162,6 @@ class Subscription:
     async def _declare(self, connection: Connection) -> None:
         await topology.declare_queue(connection, self.queue)
 
-    def _returns(self, count: int) -> int:
-        """How often an event came back without an outcome, by the broker's count."""
-        return count
-
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
             self.lose()
@@ -210,7 +209,7 @@ class Subscription:
             except NotPermitted:  # which costs the channel, so it is tried once
                 self._may_not_take_urgent = True
                 raise
-        else:
+        elif self._busy is None:
             await self._cancel_urgent()
 
     async def _cancel_urgent(self) -> None:
@@ -225,11 +224,27 @@ class Subscription:
 
     def _room_changed(self) -> None:
         """An event was delivered or settled."""
-        if self.has_urgent and self._takes_urgent is (self._urgent is None):
+        if not self.has_urgent:
+            return
+        self._cancel_busy()
+        if self._takes_urgent and self._urgent is None:
             # An acknowledgement makes room for the next event. So it waits until RabbitMQ knows whether that may be
             # urgent.
             self._holding_back = True
             self._session.realign(self)
+        elif not self._takes_urgent and self._urgent is not None:
+            # RabbitMQ counts a return for what is on its way to a cancelled consumer, and two returns make a suspect.
+            # So the subscription stays while events keep finishing.
+            self._busy = asyncio.get_running_loop().call_later(BUSY, self._stayed_busy)
+
+    def _stayed_busy(self) -> None:
+        self._busy = None
+        self._session.realign(self)
+
+    def _cancel_busy(self) -> None:
+        if self._busy is not None:
+            self._busy.cancel()
+            self._busy = None
 
     def pause(self) -> float:
         """Seconds until the next attempt to subscribe: few after a subscription that lasted, then more and more."""
@@ -268,17 +283,19 @@ class Subscription:
         deliveries = []
         for tag, properties, body, _ in taken:
             message, returns, named = messages.decode(properties, body)
-            returns = returns and self._returns(returns)
             deliveries.append(Delivery(self.events_of, message, returns, Tag(self, channel, tag), named))
         self._acks.delivered([each[0] for each in taken])
         self._room_changed()
+        self._pass_on(deliveries)
+
+    def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.wanted is None or self.paused is not False:
             deliveries = self._give_late_back(deliveries)
         self._session.arrived(deliveries)
 
     def _give_late_back(self, deliveries: list[Delivery]) -> list[Delivery]:
         """These came after the subscription had ended. The suspects among them are left for the listener, which
-        replaces them by copies, because RabbitMQ's return would count as a crash."""
+        replaces them by copies, because older versions count RabbitMQ's return as a crash."""
         marked = [each for each in deliveries if h.marked(each.message.headers)]
         self._late = [tag for tag in self._late if tag in self._acks] + [each.tag.number for each in marked]
         self._session.give_back([each for each in deliveries if not h.marked(each.message.headers)])
@@ -304,6 +321,7 @@ class Subscription:
         else:
             self._acks.drop(tag.number)
             channel.connection.write([frames.ack(channel.number, tag.number)])
+            self._room_changed()
 
     def reject(self, tag: Tag) -> None:
         """Has RabbitMQ itself make it a dead letter, as it is."""

@@ -1,0 +1,80 @@
+"""Notes of the suspects that have begun to run alone.
+
+RabbitMQ counts a return for an event whenever a subscription or a connection ends, so that count does not show that
+the event has killed its consumer. Nor can the headers of an event in hand be changed. So a consumer writes a note
+to a queue before it starts a suspect, and whoever receives the suspect again looks for that note. A suspect that has
+an outcome is deleted or replaced by a copy of another generation, so no note is ever withdrawn.
+"""
+
+import asyncio
+import hashlib
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from postroom.brokers.base import Delivery, Fate
+from postroom.errors import BrokerError, SettingsError
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+from . import browse, topology
+from .amqp.connection import Connection, NotPermitted
+from .confirms import ConfirmChannel
+from .connecting import Connect, log
+from .declaring import QUORUM, make
+from .declaring import queue as declared
+
+QUEUE: Final = "postroom.suspects"
+MOST: Final = 1000  # notes; RabbitMQ drops the oldest
+WITHIN: Final = 10.0  # seconds to write or read
+
+
+async def declare(connection: Connection) -> None:
+    """Declares the queue for the notes. The exchanges exist. Raises BrokerError."""
+    await make(connection, [declared(QUEUE, {**QUORUM, "x-max-length": MOST}, [(topology.EXCHANGE, QUEUE)])])
+
+
+class SuspectNotes:
+    """Each use has a connection of its own, so that neither an alarm nor a queue without a leader affects others."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._reading = asyncio.Lock()  # a reader holds the notes, so a second one would see none
+
+    async def write(self, delivery: Delivery) -> bool:
+        """Notes that this event is about to run alone. Returns False, and logs why, if that fails."""
+        note = Message(_note_id(delivery), b"null", {}, time.time())
+        try:
+            async with asyncio.timeout(WITHIN), await self._connect("suspects") as connection:
+                await declare(connection)
+                await (await ConfirmChannel.on(connection)).republish(note, {}, topology.EXCHANGE, QUEUE)
+        except (BrokerError, SettingsError, TimeoutError) as error:
+            why = str(error) or "RabbitMQ does not answer"
+            log.warning("the start of suspect %s %s cannot be noted: %s", delivery.queue, delivery.message.id, why)
+            return False
+        return True
+
+    async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        """Those of these events that have begun to run alone. None of them if the notes cannot be read at the moment.
+        All of them if this account may not use notes, because an event that kills consumers must still be buried."""
+        noted: set[str] = set()
+
+        async def collect(notes: list[tuple[str, Message]]) -> list[Fate]:
+            noted.update(note.id for _, note in notes)
+            return [Fate.KEEP] * len(notes)
+
+        try:
+            async with self._reading, asyncio.timeout(WITHIN), await self._connect("suspects") as connection:
+                await declare(connection)
+                await browse.visit(connection, QUEUE, collect)
+        except (BrokerError, SettingsError, TimeoutError) as error:
+            log.warning("the queue %r cannot be read: %s", QUEUE, str(error) or "RabbitMQ does not answer")
+            if isinstance(error, NotPermitted) or isinstance(error.__cause__, NotPermitted):
+                return deliveries
+        return [delivery for delivery in deliveries if _note_id(delivery) in noted]
+
+
+def _note_id(delivery: Delivery) -> str:
+    message = delivery.message
+    event = (delivery.queue, message.id, h.number(message.headers, h.GENERATION), message.published)
+    return hashlib.sha256(ascii(event).encode()).hexdigest()

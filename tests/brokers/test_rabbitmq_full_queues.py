@@ -1,0 +1,92 @@
+"""A retry or a dead letter that RabbitMQ refuses never keeps a consumer from the other events."""
+
+from collections.abc import Iterator
+
+import pytest
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
+from tests.rabbit import RabbitNode
+from tests.waiting import eventually
+
+from postroom.brokers.rabbitmq import delays, topology
+from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.errors import BrokerError
+from postroom.wire import headers as h
+
+pytestmark = pytest.mark.rabbitmq
+
+
+@pytest.fixture
+def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
+    broker = RabbitMQBroker(rabbit_node.url, None)
+    yield broker
+    broker.close()
+
+
+@pytest.fixture
+def consumer(broker: RabbitMQBroker) -> Iterator[Consumer]:
+    consumer = Consumer(broker)
+    yield consumer
+    consumer.close()
+
+
+def fill(add) -> None:
+    def is_refused() -> bool:
+        try:
+            add()
+        except BrokerError:
+            return True
+        return False
+
+    eventually(is_refused, "the queue is full")
+
+
+def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node) -> None:
+    queue = new_queue()
+    broker.publish(queue, sent := messages(2), 0, 30)
+    rabbit_node.set_policy(topology.dead(queue), "overflow", "reject-publish", **{"max-length": 1})
+    fill(lambda: broker.add_dead(queue, messages(1)))
+    (first,) = consumer.take(queue, 1)
+    assert consumer.bury(first, {h.REASON: "it failed"})
+    assert ids(consumer.next(queue, 1)) == ids(sent[1:])
+    broker.purge_dead(queue)
+    eventually(lambda: sent[0].id in ids(letters(broker, queue)), "it is a dead letter")
+    rabbit_node.clear_policy(topology.dead(queue))
+
+
+def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> None:
+    queue = new_queue()
+    broker.publish(queue, messages(1), 0, 30)
+    (first,) = consumer.take(queue, 1)
+    rabbit_node.set_policy(queue, "max-length", 1)
+    fill(lambda: broker.publish(queue, messages(1), 0, 30))
+    assert consumer.reschedule(first, h.rescheduled(first.message.headers), 0)
+    while (delivery := consumer.next(queue, 1)[0]).message.id != first.message.id:
+        consumer.ack([delivery])
+    rabbit_node.clear_policy(queue)
+
+
+def test_a_retry_that_the_delay_queues_refuse_raises(broker, consumer, rabbit_node) -> None:
+    """The consumer then buries the event."""
+    queue, level = new_queue(), 23
+    broker.declare(queue)
+    broker.publish(queue, messages(1), 0, 30)
+    (first,) = consumer.take(queue, 1)
+    rabbit_node.set_policy(delays.rung(level), "max-length", 1)
+    try:
+        fill(lambda: broker.publish(queue, messages(1), 2**level, 30))
+        with pytest.raises(BrokerError, match="the queue is full"):
+            consumer.reschedule(first, {}, 2**level)
+    finally:
+        rabbit_node.clear_policy(delays.rung(level))
+        broker.make_due(queue, lambda _: True)
+    assert consumer.bury(first, {})
+
+
+@pytest.mark.parametrize("text", ["a\0b", "caf\udce9", "€" * 200_000], ids=["NUL", "surrogate", "long"])
+def test_any_text_of_an_error_is_taken(broker, consumer, text) -> None:
+    queue = new_queue()
+    broker.publish(queue, [event := message(0)], 0, 30)
+    assert consumer.reschedule(consumer.take(queue, 1)[0], {h.LAST_ERROR: text}, 0)
+    assert consumer.bury(consumer.next(queue, 1)[0], {h.REASON: text})
+    assert ids(letters(broker, queue)) == [event.id]

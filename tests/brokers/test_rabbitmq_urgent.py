@@ -1,0 +1,56 @@
+"""The subscription to urgent events on RabbitMQ, which ends while a consumer is busy."""
+
+import time
+from collections.abc import Iterator
+
+import pytest
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, messages, new_queue
+from tests.rabbit import RabbitNode
+from tests.waiting import eventually
+
+from postroom.brokers.rabbitmq import control, subscription, topology
+from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.wire.headers import URGENT
+
+pytestmark = pytest.mark.rabbitmq
+
+
+@pytest.fixture
+def broker(rabbit_node: RabbitNode) -> Iterator[RabbitMQBroker]:
+    broker = RabbitMQBroker(rabbit_node.url, None)
+    yield broker
+    broker.close()
+
+
+@pytest.fixture
+def queue(broker: RabbitMQBroker) -> str:
+    name = new_queue()
+    broker.declare(name)
+    return name
+
+
+def takes_urgent(broker: RabbitMQBroker, queue: str) -> bool:
+    return broker._request(control.places, queue)[topology.urgent(queue)][1] > 0
+
+
+def test_it_stays_while_a_consumer_is_busy_for_a_moment(broker, queue, monkeypatch) -> None:
+    """Each end would count a return for the urgent events that are on their way."""
+    monkeypatch.setattr(subscription, "BUSY", 3600)
+    broker.publish(queue, messages(1), 0, 30)
+    consumer = Consumer(broker)
+    consumer.take(queue, 1)
+    time.sleep(0.3)
+    assert takes_urgent(broker, queue)
+    consumer.close()
+
+
+def test_it_ends_during_a_long_event_and_is_back_after_its_burial(broker, queue) -> None:
+    broker.publish(queue, messages(1), 0, 30)
+    consumer = Consumer(broker)
+    (held,) = consumer.take(queue, 1)
+    eventually(lambda: not takes_urgent(broker, queue), "urgent events are left to others")
+    broker.publish(queue, [hurried := message(0, **{URGENT: True})], 0, 30)
+    assert consumer.bury(held, {})
+    assert ids(consumer.next(queue, 1, timeout=30)) == [hurried.id]
+    consumer.close()
