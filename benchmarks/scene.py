@@ -155,13 +155,13 @@ def scene(broker: "str | RabbitNode", config: str = "") -> Iterator[Scene]:
         yield its
 
 
-def until(condition: Callable[[], bool], seconds: float) -> bool:
+def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> bool:
     """Waits for the condition, so long at most. Returns whether it came."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             return False
-        time.sleep(0.05)
+        time.sleep(pause)
     return True
 
 

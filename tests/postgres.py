@@ -115,9 +115,9 @@ class Postgres(DatabaseServer):
         self.create(database)
         self._client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), given=dump)
 
-    def set_sequences_from_rows(self, database: str) -> None:
-        """Sets each identity column's sequence to the highest number in its table, as is usual after a move by
-        logical replication."""
+    def restart_sequences(self, database: str, after_rows: bool) -> None:
+        """Leaves the sequences of identity columns as logical replication does: at their start. ``after_rows``: at the
+        highest number in their tables, which is the usual repair."""
         with self._connect(database, autocommit=True) as connection:
             columns = connection.execute(
                 "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid"
@@ -125,7 +125,8 @@ class Postgres(DatabaseServer):
             )
             for table, column in columns.fetchall():
                 sequence = f"pg_get_serial_sequence('{table}', '{column}')"
-                connection.execute(f"SELECT setval({sequence}, coalesce(max({column}), 1)) FROM {table}")
+                highest = f"(SELECT max({column}) FROM {table})" if after_rows else "NULL"
+                connection.execute(f"SELECT setval({sequence}, coalesce({highest}, 0) + 1, false)")
 
     def crash(self) -> None:
         """SIGKILL to one process of the server, which then ends all connections and recovers by itself."""

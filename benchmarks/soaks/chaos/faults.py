@@ -236,8 +236,8 @@ def fail_over(stage: Stage, chance: Random) -> None:
 @fault("servers", 1, _is_shared)
 def restore_backup(stage: Stage, chance: Random) -> None:
     """A dump is taken under load, and restored into another cluster a little later."""
-    other = _other_cluster(stage, chance)
-    with stage.harming(Harm.REWIND, stage.plan.nodes):
+    other, how = _other_cluster(stage, chance)
+    with stage.harming(Harm.REWIND, stage.plan.nodes, how=how):
         other.restore(stage.name, stage.server.dump(stage.name))
         _a_while(chance)
         stage.switch_to(other)
@@ -246,26 +246,31 @@ def restore_backup(stage: Stage, chance: Random) -> None:
 @fault("servers", 1.5, _is_shared)
 def move(stage: Stage, chance: Random) -> None:
     """Clients are locked out, and the database is dumped and restored into another cluster."""
-    _move(stage, chance, lambda _: None)
+    _move(stage, chance, "copied")
 
 
-@fault("servers", 1.5, _is_shared)
+@fault("servers", 2, _is_shared)
 def cut_over(stage: Stage, chance: Random) -> None:
-    """A move by logical replication, which copies rows but not sequences. Its usual last step sets each sequence to
-    the highest number in its table, and a queue's table may be empty."""
-    _move(stage, chance, lambda other: other.set_sequences_from_rows(stage.name))
+    """A move by logical replication, which copies rows but not sequences. Its last step, if it is not forgotten, sets
+    each sequence to the highest number in its table, and a queue's table may be empty."""
+    _move(stage, chance, chance.choice(("set from rows", "set from rows", "forgotten")))
 
 
-def _move(stage: Stage, chance: Random, finish: Callable[[Postgres], None]) -> None:
-    other = _other_cluster(stage, chance)
-    with stage.consumers_stopped() if chance.random() < 0.5 else contextlib.nullcontext():  # noqa: SIM117
-        with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
+def _move(stage: Stage, chance: Random, sequences: Literal["copied", "set from rows", "forgotten"]) -> None:
+    plan = stage.plan
+    other, how = _other_cluster(stage, chance)
+    stopped = chance.choice(([], plan.consumers, plan.publishers, plan.publishers + plan.consumers))
+    with stage.stopped(stopped):
+        time.sleep(chance.choice((0, 2, 2)))  # in which the queues may fill or drain
+        with stage.harming(Harm.DISCONNECT, plan.nodes, how=f"{how}, sequences {sequences}"):
             stage.lock_out()
             other.restore(stage.name, stage.server.dump(stage.name))
-            finish(other)
+            if sequences != "copied":
+                other.restart_sequences(stage.name, after_rows=sequences == "set from rows")
             stage.switch_to(other)
 
 
-def _other_cluster(stage: Stage, chance: Random) -> Postgres:
+def _other_cluster(stage: Stage, chance: Random) -> tuple[Postgres, str]:
     """A new cluster, whose transaction ids are lower or higher than those of the round's first one."""
-    return stage.keep(Postgres(epoch=EPOCH + chance.choice((-1, -1, 1))))
+    epoch = EPOCH + chance.choice((-1, -1, 1))
+    return stage.keep(Postgres(epoch=epoch)), f"to {'lower' if epoch < EPOCH else 'higher'} transaction ids"

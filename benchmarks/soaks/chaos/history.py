@@ -11,7 +11,6 @@ from typing import Literal
 
 import msgspec
 from msgspec import Struct, field
-from tests.written import whole_lines
 
 from benchmarks.apps.record import record
 
@@ -104,13 +103,15 @@ class Harm(enum.Enum):
 
 
 class Fault(Entry):
-    """A fault that has harmed ``nodes`` from ``at`` to ``until``. ``pid``: the executor that it has killed."""
+    """A fault that has harmed ``nodes`` from ``at`` to ``until``. ``pid``: the executor that it has killed.
+    ``how``: what it has drawn, for the report."""
 
     until: float
     name: str
     harm: Harm
     nodes: list[str]
     pid: int = 0
+    how: str = ""
 
 
 class Trouble(Entry):
@@ -159,6 +160,7 @@ class History:
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
         self._records: list[Record] = []
+        self._read = 0
 
     def write(self, entry: Record) -> None:
         with self._path.open("ab", buffering=0) as file:
@@ -166,7 +168,11 @@ class History:
 
     def read(self) -> list[Record]:
         """All records so far."""
-        self._records += map(_decoder.decode, whole_lines(self._path)[len(self._records) :])
+        with self._path.open("rb") as file:
+            file.seek(self._read)
+            whole, end, _ = file.read().rpartition(b"\n")  # the last line may be half written
+        self._read += len(whole + end)
+        self._records += _decoder.decode_lines(whole)
         return list(self._records)
 
 

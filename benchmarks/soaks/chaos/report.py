@@ -29,7 +29,7 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
     for fault in sorted(round.faults, key=lambda fault: fault.at):
         victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
         times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
-        lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims}")
+        lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims} {fault.how}")
     events = {event.id: event for event in round.events}
     for rule in counts:
         for violation in [each for each in violations if each.rule == rule][:SHOWN]:

@@ -54,7 +54,7 @@ def _wait_for_load(stage: Stage) -> bool:
         busy = {each.queue for each in records if isinstance(each, Publish) and each.event in begun}
         return len(busy) == len(stage.plan.workloads) and {each.node for each in started} >= set(stage.plan.nodes)
 
-    if until(at_work, STARTING):
+    if until(at_work, STARTING, pause=0.25):
         return True
     stage.history.write(Trouble(time.monotonic(), "all", "did not begin to work"))
     return False
@@ -90,7 +90,7 @@ def _wait_for_publishers(stage: Stage) -> None:
         ]
         return [node for node in stage.plan.publishers if nodes.count(node) < 10]
 
-    if not until(lambda: not idle(), STUCK):
+    if not until(lambda: not idle(), STUCK, pause=0.25):
         for node in idle():
             stage.history.write(Trouble(time.monotonic(), node, "did not publish again after the faults"))
 

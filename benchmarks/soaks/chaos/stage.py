@@ -132,11 +132,11 @@ class Stage(ExitStack):
         }
 
     @contextlib.contextmanager
-    def harming(self, harm: Harm, nodes: list[str], pid: int = 0) -> Iterator[None]:
+    def harming(self, harm: Harm, nodes: list[str], pid: int = 0, how: str = "") -> Iterator[None]:
         """Records that a fault does this harm while the block runs."""
         began = time.monotonic()
         yield
-        self.history.write(Fault(began, time.monotonic(), getattr(current, "fault", "end"), harm, nodes, pid))
+        self.history.write(Fault(began, time.monotonic(), getattr(current, "fault", "end"), harm, nodes, pid, how))
 
     # Processes
 
@@ -176,13 +176,14 @@ class Stage(ExitStack):
             self._trouble(node, f"ended with status {process.returncode} after SIGTERM")
 
     @contextlib.contextmanager
-    def consumers_stopped(self) -> Iterator[None]:
-        with self.processes_lock:
-            for node in self.plan.consumers:
+    def stopped(self, nodes: list[str]) -> Iterator[None]:
+        """Stops these nodes one after the other, and starts them again after the block."""
+        with self.processes_lock if nodes else contextlib.nullcontext():
+            for node in nodes:
                 with self.harming(Harm.STOP, [node]):
                     self.stop(node)
             yield
-            for node in self.plan.consumers:
+            for node in nodes:
                 self.start(node)
 
     def _trouble(self, node: str, what: str) -> None:

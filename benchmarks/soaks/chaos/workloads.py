@@ -26,7 +26,8 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     together: tuple[int, ...] = (1, 1, 2, 4)
     work: tuple[float, ...] = (0.0, 0.01, 0.05, 0.3)
 
-    # Probabilities.
+    # Probabilities. ``bulks``: that a step begins with a ``queue_json_publish_many``.
+    bulks: float = 0.0
     transactions: float = 0.0
     delayed: float = 0.0
     urgent: float = 0.0
@@ -43,9 +44,8 @@ def plain(chance: Random) -> Workload:
 
 def slow(chance: Random) -> Workload:
     """Long jobs, so that every fault finds some of them running."""
-    workload = _any(chance, "slow")
+    workload = _any(chance, "slow", concurrencies=(8, 12, 16))
     workload.once = False  # on SQLite it would lock the database all the time
-    workload.concurrency = 8
     workload.together, workload.work = (1,), (0.3, 1.0, 2.5)
     return workload
 
@@ -66,9 +66,9 @@ def ordered(chance: Random) -> Workload:
 
 
 def limited(chance: Random) -> Workload:
-    workload = _any(chance, "limited")
+    workload = _any(chance, "limited", concurrencies=(3, 4, 8))
     workload.limit, workload.limit_by_key = chance.choice((1, 2)), chance.random() < 0.5
-    workload.keys, workload.concurrency = 3, 4
+    workload.keys = 3
     workload.together = (1, 1, 2)
     workload.urgent = chance.choice((0, 0.3))
     return workload
@@ -84,22 +84,23 @@ def unique(chance: Random) -> Workload:
 
 def backlog(chance: Random) -> Workload:
     """Short jobs that come in bursts, so that consumers are full while urgent events arrive."""
-    slots = chance.choice((1, 2, 4))
+    slots = chance.choice((2, 4))
     return Workload(
         queue="backlog",
         max_attempts=chance.choice((1, 1, 3)),
         concurrency=slots,
         prefetch=slots,
         together=(4, 8, 16),
-        work=(0.0, 0.01 * slots, 0.03 * slots),
-        transactions=chance.choice((0, 0.3)),
-        urgent=chance.choice((0.2, 0.5)),
+        work=(0.0, 0.005, 0.01),
+        bulks=0.25,
+        transactions=chance.choice((0, 0, 0.3)),
+        urgent=0.8,
     )
 
 
-def _any(chance: Random, queue: str) -> Workload:
+def _any(chance: Random, queue: str, concurrencies: tuple[int, ...] = (1, 2, 4)) -> Workload:
     """Draws what every kind of queue can have."""
-    concurrency = chance.choice((1, 2, 4))
+    concurrency = chance.choice(concurrencies)
     return Workload(
         queue=queue,
         max_attempts=chance.choice((1, 3, 3)),

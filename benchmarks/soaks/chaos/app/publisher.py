@@ -6,14 +6,16 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Iterator, Sequence
 from random import Random
+from typing import Any
 
 import django
 from django.db import Error, connection, transaction
 
 from benchmarks.soaks.chaos.history import Answer, Cancel, Cancelled, Publish, Requeue, write
 from benchmarks.soaks.chaos.workloads import Workload
-from postroom import cancel_event, queue_json_publish
+from postroom import around_publish, cancel_event, queue_json_publish, queue_json_publish_many
 from postroom.errors import NotPublished, PostroomError
 
 django.setup()
@@ -25,8 +27,11 @@ from .queues import NODE, PLAN, QUEUES, Job, repaired  # noqa: E402
 
 PAUSE = 0.1
 """Seconds between the first steps. The pause grows, so that a long outage does not leave a backlog of minutes."""
+BULK = 100
+MOST_BULKS = 10
 
 chance = Random(f"{PLAN.seed} {NODE}")
+bulks = itertools.count()
 ids = (f"{os.getpid()}-{number:05}" for number in itertools.count(1))
 
 
@@ -49,6 +54,8 @@ def main() -> None:
 
 
 def step(workload: Workload) -> None:
+    if chance.random() < workload.bulks and next(bulks) < MOST_BULKS:
+        publish_in_bulk(workload)
     count = chance.choice(workload.together)
     if chance.random() < workload.transactions:
         events = publish_in_transaction(workload, count)
@@ -61,6 +68,21 @@ def step(workload: Workload) -> None:
         write(Cancelled(time.monotonic(), events[-1], cancelled))
     if chance.random() < workload.failing:
         requeue(workload)
+
+
+def publish_in_bulk(workload: Workload) -> None:
+    jobs = [Job(key="0", work=chance.choice(workload.work)) for _ in range(BULK)]
+    queue_json_publish_many(QUEUES[workload.queue], jobs, headers={"bulk": "yes"})
+
+
+@around_publish
+def record_bulk(queue: str, messages: Sequence[Any]) -> Iterator[None]:
+    """``queue_json_publish_many`` chooses the ids itself, and only middleware sees them before they are sent."""
+    events = [message.id for message in messages if "bulk" in message.headers]
+    for event in events:
+        write(Publish(time.monotonic(), event, NODE, queue, key="0"))
+    yield
+    answer(events, "committed")
 
 
 def publish_at_once(workload: Workload) -> str:
