@@ -10,9 +10,7 @@ from . import page
 
 SOAKS = {
     "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
-    "sqlite-kill": "kills publishers, consumers and executors that share one SQLite file",
     "night": "causes one fault after another: which check reports it, how soon, and what it says",
-    "postgresql-kill": "kills PostgreSQL and PgBouncer under load, and fails over to a replica that lacks a second",
     "alarm": "sets RabbitMQ's memory alarm under load",
     "long-jobs": "runs jobs that hold the GIL for three heartbeats, and that exceed RabbitMQ's consumer_timeout",
     "broker-restarts": "kills RabbitMQ while events are published and consumed, and while queues are declared",
@@ -25,10 +23,8 @@ SOAKS = {
     "supervised-kill": "kills a process of twelve queues under supervisord each second, and restarts the whole group",
     "reload": "saves the code 50 times under steady load, in postroom run --reload",
     "schedules": "publishes periodic events from three consumers that are killed at random",
-    "exactly-once": "publishes and consumes in Django's transactions, and kills every process that takes part",
     "flows": "runs flows of 50 steps while consumers, executors and the broker are killed",
     "limits": "checks a rate and a limit for each customer while 4 consumers are killed",
-    "unique": "saves pages again and again while consumers are killed: the last change is never missed",
     "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",
     "many-dead": "lists, filters, requeues and drops 100,000 dead letters in bounded memory",
     "live-resume": "kills live servers and the broker while clients come and go: each gets all its events, once",
@@ -67,7 +63,6 @@ ON_EACH_BROKER = (
     "rubbish-in",
     "order",
     "limits",
-    "unique",
     "schedules",
     "many-dead",
     "reload",
@@ -77,7 +72,6 @@ ON_EACH_BROKER = (
     "live-start",
     "roundtrip",
     "dashboard",
-    "exactly-once",
     "flows",
     "mail-out",
     "push",
@@ -86,7 +80,7 @@ ON_EACH_BROKER = (
     "wagtail",
 )
 ON_SERVERS = ("night",)  # cases for each broker that has a server
-DATABASES = ("exactly-once", "activity")  # cases that run on several databases
+DATABASES = ("activity",)  # cases that run on several databases
 
 
 def main() -> int:
@@ -108,7 +102,7 @@ def main() -> int:
         return 0
     if args.case not in cases:
         parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
-    name = "chaos.rounds" if args.case == "chaos" else args.case.replace("-", "_")
+    name = "chaos.soak" if args.case == "chaos" else args.case.replace("-", "_")
     module = importlib.import_module(f"benchmarks.{package}.{name}")
     seeded = {option: value for option in ("seed", "seconds") if (value := getattr(args, option)) is not None}
     if seeded and args.case != "chaos":

@@ -1,41 +1,24 @@
 """Starts publishers and consumers of the queue ``steady``, for soaks that disturb them while they work."""
 
 import itertools
-import random
-import subprocess
 import time
 from collections import Counter
-from collections.abc import Callable, Set
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, executors_of, kill, until
+from benchmarks.scene import Scene, kill, until
 
 RATE = 50  # events a second, of each publisher
-Start = Callable[[], "subprocess.Popen[bytes]"]
 
 
 class Fleet:
-    """Publishers and consumers at work: two of each, or those that the functions start."""
+    """Two publishers and two consumers at work."""
 
-    def __init__(
-        self, here: Scene, publishers: list[Start] | None = None, consumers: list[Start] | None = None
-    ) -> None:
+    def __init__(self, here: Scene) -> None:
         self._here = here
-        publishers = publishers or [lambda: here.start("-m", "benchmarks.apps.publisher", str(RATE))] * 2
-        self._consumer_starts = consumers or [lambda: here.consumer("steady")] * 2
-        self._publishers = [start() for start in publishers]
-        self._consumers = [start() for start in self._consumer_starts]
+        self._publishers = [here.start("-m", "benchmarks.apps.publisher", str(RATE)) for _ in range(2)]
+        self._consumers = [here.consumer("steady") for _ in range(2)]
         if self.resumed(60) is None:
             raise RuntimeError(f"publishers and consumers did not begin:\n{here.log()[-4000:]}")
-
-    def kill_consumer(self) -> None:
-        """One at random, with its executors; another one takes its place."""
-        place = random.randrange(len(self._consumers))
-        victim = self._consumers[place]
-        for pid in (victim.pid, *executors_of(victim.pid)):
-            kill(pid)
-        victim.wait()
-        self._consumers[place] = self._consumer_starts[place]()
 
     def resumed(self, seconds: float) -> tuple[float, float] | None:
         """After how many seconds from now every publisher had five further lists confirmed, and every consumer
@@ -71,22 +54,15 @@ class Fleet:
         times = [float(line.split()[0]) for line in self._here.effects("confirms")]
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
-    def end(
-        self,
-        outages: list[tuple[float, float]],
-        result: Result,
-        acknowledged: float = 0.5,
-        given_up: Set[str] = frozenset(),
-    ) -> None:
+    def end(self, outages: list[tuple[float, float]], result: Result, acknowledged: float = 0.5) -> None:
         """Stops all, and writes down what came of their work. ``outages``: when the broker, or a part of it, went
         and when it was back, by ``time.time()``: events that were in hand then may have run twice. ``acknowledged``:
-        seconds after which a finished event is; in 50 ms on a machine that does nothing else. ``given_up``: events
-        that may be lost."""
+        seconds after which a finished event is; in 50 ms on a machine that does nothing else."""
         here = self._here
         alive = sum(process.poll() is None for process in (*self._publishers, *self._consumers))
         for process in self._publishers:
             kill(process.pid)
-        published = set(here.effects("published")) - given_up
+        published = set(here.effects("published"))
         drained = until(lambda: published <= set(here.effects()), 60)
         statuses = here.stop(self._consumers)
         runs: dict[str, list[float]] = {}

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.database import Database, DatabaseServer, sqlite_database
+from tests.mariadb import MariaDB
 from tests.postgres import Postgres
 from tests.rabbit import RabbitNode, kill_group
 from tests.waiting import PATIENCE
@@ -153,6 +155,27 @@ def scene(broker: "str | RabbitNode", config: str = "") -> Iterator[Scene]:
         its = Scene(folder, url, server)
         ending.callback(its.end)
         yield its
+
+
+@contextlib.contextmanager
+def database_of(kind: str, here: Scene) -> Iterator[tuple[Database, DatabaseServer | None]]:
+    """The application's database, and its server. If that and the broker are both PostgreSQL, they are the same."""
+    if kind == "sqlite":
+        yield sqlite_database(here.folder / "shop.db"), None
+        return
+    if kind == "postgres" and isinstance(here.server, Postgres):
+        here.url = here.server.address("shop")
+        yield here.server.create("shop"), here.server
+        return
+    server = (Postgres if kind == "postgres" else MariaDB)(fsync=True)
+    with server:
+        yield server.create("shop"), server
+
+
+def kill_and_start(server: DatabaseServer | Server) -> None:
+    """SIGKILL, and what was committed is there again."""
+    server.kill()
+    server.start()
 
 
 def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> bool:

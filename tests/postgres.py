@@ -116,8 +116,8 @@ class Postgres(DatabaseServer):
         self._client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", self.address(database), given=dump)
 
     def restart_sequences(self, database: str, after_rows: bool) -> None:
-        """Leaves the sequences of identity columns as logical replication does: at their start. ``after_rows``: at the
-        highest number in their tables, which is the usual repair."""
+        """Leaves the sequences of identity columns as logical replication does: at their start. ``after_rows``: at
+        the highest number in their tables, which is the usual repair."""
         with self._connect(database, autocommit=True) as connection:
             columns = connection.execute(
                 "SELECT attrelid::regclass::text, attname FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid"

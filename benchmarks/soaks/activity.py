@@ -16,8 +16,7 @@ from tests.database import Database
 from tests.waiting import STARTING
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, executors_of, kill, scene, until
-from benchmarks.soaks.exactly_once import database_of
+from benchmarks.scene import Scene, database_of, executors_of, kill, scene, until
 from postroom.wire.message import Message
 
 CONSUMERS = 2

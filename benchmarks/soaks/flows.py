@@ -22,8 +22,7 @@ from tests.postgres import Postgres
 from tests.waiting import STARTING
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, executors_of, kill, scene, until
-from benchmarks.soaks.exactly_once import database_of, kill_and_start
+from benchmarks.scene import Scene, database_of, executors_of, kill, kill_and_start, scene, until
 from postroom.brokers.base import Figures, MissingQueue
 
 QUEUES = ("imports", "imports.steps", "photos", "photos.steps")

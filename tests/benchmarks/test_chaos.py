@@ -2,7 +2,7 @@
 
 import pytest
 from benchmarks.soaks.chaos.faults import FAULTS
-from benchmarks.soaks.chaos.rounds import plan_of, run
+from benchmarks.soaks.chaos.soak import plan_of, run
 from benchmarks.soaks.chaos.workloads import WORKLOADS
 
 

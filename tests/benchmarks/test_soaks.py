@@ -12,10 +12,8 @@ pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 
 SOAKS = [case for case in ALL_SOAKS if case != "chaos"]  # see test_chaos.py
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
-ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "sqlite-kill", "broker-away", "live-hostile", "mail-in")]
-OF_RABBITMQ = [
-    case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, "markdown-hostile", "postgresql-kill")
-]
+ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in")]
+OF_RABBITMQ = [case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, "markdown-hostile")]
 ON_NODES_OF_THEIR_OWN = ("broker-restarts", "cluster-kill")
 
 
@@ -44,9 +42,6 @@ class TestOnPostgreSQL:
     @pytest.mark.parametrize("case", [*OF_ALL, *ON_SERVERS])
     def test_short_form_holds(self, case: str) -> None:
         holds(case, broker="postgresql")
-
-    def test_nothing_is_lost_when_it_is_killed(self, bouncer: object) -> None:
-        holds("postgresql-kill")
 
 
 @pytest.mark.rabbitmq

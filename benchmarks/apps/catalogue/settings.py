@@ -1,5 +1,5 @@
-"""Those of the shop, with other models."""
+"""The shared settings, with the catalogue's models."""
 
-from benchmarks.apps.shop.settings import *  # noqa: F403
+from benchmarks.apps.database_settings import *  # noqa: F403
 
 INSTALLED_APPS = ["postroom.django", "benchmarks.apps.catalogue"]

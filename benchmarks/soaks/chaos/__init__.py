@@ -2,9 +2,9 @@
 
 Held if the history of every round keeps the promises of docs/concepts.md.
 
-    rounds                     the entry point
+    soak                       the entry point
     plan, workloads, faults    what a seed draws
-    round, stage, app          play it with real servers and processes
+    play, stage, app           run it with real servers and processes
     history                    what they record
     checker, reasons, events   hold the history against the promises
     report                     describes a failure

@@ -13,6 +13,7 @@ from typing import Literal
 
 from msgspec import Struct
 from tests.postgres import Postgres, Replica
+from tests.waiting import eventually
 
 from benchmarks.scene import executors_of, kill
 
@@ -193,10 +194,19 @@ def delay_connections(stage: Stage, chance: Random) -> None:
 
 @fault("servers", 2, _has_server)
 def crash_broker(stage: Stage, chance: Random) -> None:
-    with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
-        stage.server.kill()
-        time.sleep(chance.choice((0, 2)))
-        stage.server.start()
+    """SIGKILL to the whole server, or to one process of PostgreSQL, which then recovers without a restart."""
+    server, away = stage.server, chance.choice((0, 2))
+    one_process = isinstance(server, Postgres) and chance.random() < 0.4
+    with stage.harming(Harm.DISCONNECT, stage.plan.nodes, how="one process" if one_process else ""):
+        if one_process:
+            ready = "database system is ready to accept connections"
+            before = server.log().count(ready)
+            server.crash()
+            eventually(lambda: server.log().count(ready) > before, server.log)
+        else:
+            server.kill()
+            time.sleep(away)
+            server.start()
 
 
 @fault("servers", 1.5, _has_server)

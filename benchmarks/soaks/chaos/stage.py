@@ -23,6 +23,7 @@ from tests.rabbit import RabbitNode, kill_group
 from tests.waiting import PATIENCE, STARTING
 
 from benchmarks.scene import Scene, kill, until
+from tests import mariadb, pgbouncer, postgres
 
 from . import plan as plans
 from .history import Fault, Harm, History, State, Trouble
@@ -44,6 +45,18 @@ class Servers(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self._started: dict[str, Any] = {}
+
+    def close(self) -> None:
+        """Ends them. Later rounds start new ones."""
+        self._started.clear()
+        super().close()
+
+    @staticmethod
+    def missing(plan: Plan) -> list[str]:
+        """The servers that the plan needs besides its broker, and that are not installed."""
+        needed = {plan.database, "pgbouncer" if plan.pooled else ""}
+        known = {"postgres": postgres, "mariadb": mariadb, "pgbouncer": pgbouncer}
+        return [name for name, server in known.items() if name in needed and not server.installed()]
 
     def get(self, kind: str) -> Any:
         if kind not in self._started:

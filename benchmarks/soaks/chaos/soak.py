@@ -1,10 +1,12 @@
 """Plays and checks one round after the other."""
 
+import itertools
 import random
 import shutil
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter
 from pathlib import Path
 
@@ -14,7 +16,7 @@ from benchmarks.result import Result, progress
 from . import checker, faults, report
 from .history import Began, Publish
 from .plan import Plan, draw
-from .round import play
+from .play import play
 from .stage import Servers
 
 SECONDS = 300.0
@@ -38,14 +40,20 @@ def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, se
     caused: Counter[str] = Counter()
     failed: dict[int, list[str]] = {}
     with Servers() as servers:
-        while not counts or (time.monotonic() < deadline and len(failed) < MOST_FAILURES):
-            plan = plan_of(first + counts["rounds"], broker)
-            caused.update(step.fault for step in plan.steps)
-            if broken := _round(plan, servers, counts):
-                failed[plan.seed] = broken
+        for plan in (plan_of(each, broker) for each in itertools.count(first)):
+            if missing := servers.missing(plan):
+                progress(f"seed {plan.seed} is skipped: {' and '.join(missing)} must be installed")
+                counts["skipped"] += 1
+            else:
+                caused.update(step.fault for step in plan.steps)
+                if broken := _round(plan, servers, counts):
+                    failed[plan.seed] = broken
+            if time.monotonic() >= deadline or len(failed) >= MOST_FAILURES:
+                break
     result = Result(f"chaos-{broker}")
     result.note(product=str(Path(postroom.__file__).parent), first_seed=first, **counts)
     result.note(faults=dict(caused), failed_seeds=failed)
+    result.at_least("rounds", counts["rounds"], 1)
     result.at_most("failed_rounds", len(failed), 0)
     return result
 
@@ -58,9 +66,11 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     counts["rounds"] += 1
     try:
         records = play(plan, servers, folder)
-    except Exception as error:
-        error.add_note(f"The round could not be played. Logs: {folder}. Repeat: {report.command(plan)}")
-        raise
+    except Exception:  # noqa: BLE001 - it is reported, and counts as a failure
+        traceback.print_exc()
+        progress(f"FAILED: seed {plan.seed} could not be played. Logs: {folder}. Repeat: {report.command(plan)}")
+        servers.close()  # a fault may have left one broken
+        return ["not played"]
     counts["events"] += sum(isinstance(each, Publish) for each in records)
     counts["runs"] += sum(isinstance(each, Began) for each in records)
     violations = checker.check(plan, records)

@@ -1,1 +1,0 @@
-"""A Django project that publishes and consumes in its transactions, as an application of its own."""
