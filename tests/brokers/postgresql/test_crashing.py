@@ -7,6 +7,7 @@ from tests.waiting import PATIENCE
 
 from postroom.brokers.base import Broker
 from postroom.policy.report import WorkerReport
+from postroom.results.results import DONE, Results
 
 pytestmark = pytest.mark.postgres
 
@@ -22,3 +23,15 @@ def test_consumers_answer_as_before(site: PostgreSQL, broker: Broker, queue: str
         if not times:
             postgres_server.crash()
             consumer.wait_regained()
+
+
+def test_a_result_survives_a_crash_as_soon_as_it_is_stored(queue: str) -> None:
+    """Otherwise a finished step would run again. This server would keep an asynchronous commit in memory."""
+    with Postgres("wal_writer_delay=10s") as server:
+        site = PostgreSQL(server)
+        results = Results(site.broker().results, queue)
+        for number in range(20):
+            assert results.add("flow", "step", number, DONE, "", b"1")
+        site.kill_server()
+        assert len(results.of("flow")) == 20
+        site.close()

@@ -10,6 +10,7 @@ from tests.postgres import Postgres, Replica, programs
 from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
+from postroom.errors import NotPublished
 
 pytestmark = pytest.mark.postgres
 
@@ -81,6 +82,92 @@ def test_a_replica_that_lacks_the_last_events_takes_over(queue: str) -> None:
         consumer.ack(got[1:])
         eventually(lambda: broker.figures(queue).in_hand == 1, "all others are done")
         site.close()
+
+
+def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
+    """The old server has seen more transactions than the new one, and one event is committed after a later one."""
+    with Postgres(epoch=1) as server:
+        server.create("shop")
+        old = Site()
+        old.url = server.address("shop")
+        broker, consumer = old.broker(), old.consumer()
+        with psycopg.connect(old.url) as slow:
+            slow.execute("INSERT INTO postroom.events (lane, id, body) VALUES (%s, 'late', '{}')", (queue,))
+            broker.publish(queue, sent := messages(3), 0, 30)
+            consumer.take(queue, 1)
+        server.execute("ALTER DATABASE shop SET default_transaction_read_only = on")
+        server.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'shop'")
+        consumer.wait_lost()
+        eventually(lambda: "read-only transaction" in server.log(), "it has tried")
+        with pytest.raises(NotPublished, match="is read-only"):
+            old.broker().publish(queue, messages(1), 0, 1)
+        assert any("default_transaction_read_only is on" in finding.what for finding in broker.diagnose())
+        assert broker.figures(queue).ready == 4
+        assert consumer.rest() == []
+        site.server.restore(moved := new_queue(), server.dump("shop"))
+        old.end()
+    new = Site()
+    new.url = site.server.address(moved)
+    assert new.broker().figures(queue).ready == 4
+    new.broker().publish(queue, fresh := messages(2), 0, 30)
+    assert ids(new.consumer().take(queue, 6, prefetch=10)) == ["late", *ids(sent), *ids(fresh)]
+    new.end()
+    site.server.drop(moved)
+
+
+@pytest.mark.parametrize("sequences", ["are set from the rows", "start again"])
+def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: str) -> None:
+    with Postgres("wal_level=logical", epoch=1) as server:
+        server.create("shop")
+        old = Site()
+        old.url = server.address("shop")
+        broker, consumer = old.broker(), old.consumer()
+        broker.publish(queue, messages(50), 0, 30)
+        consumer.ack(consumer.take(queue, 50))
+        consumer.close()
+        broker.publish(waiting := new_queue(), kept := messages(2), 0, 30)
+        broker.publish(waiting, messages(1), 3600, 30)
+        old.end()
+        site.server.restore(moved := new_queue(), _run("pg_dump", "--schema-only", old.url).encode())
+        server.execute("CREATE PUBLICATION everything FOR ALL TABLES", "shop")
+        site.server.execute(f"CREATE SUBSCRIPTION moving CONNECTION '{old.url}' PUBLICATION everything", moved)
+        copied = "SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel"
+        eventually(lambda: site.server.value(copied, moved), site.server.log)
+        site.server.execute("DROP SUBSCRIPTION moving", moved)
+    if sequences == "are set from the rows":
+        site.server.set_sequences_from_rows(moved)
+    new = Site()
+    new.url = site.server.address(moved)
+    broker, consumer = new.broker(), new.consumer()
+    broker.publish(queue, fresh := messages(3), 0, 30)
+    broker.publish(waiting, more := messages(1), 0, 30)
+    broker.publish(waiting, messages(1), 3600, 30)
+    assert ids(consumer.take(queue, 3)) == ids(fresh)
+    assert ids(consumer.take(waiting, 3)) == ids([*kept, *more])
+    assert broker.figures(waiting).delayed == 2
+    new.end()
+    site.server.drop(moved)
+
+
+def test_the_documented_copy_to_staging_has_none_of_productions_events(postgres_server: Postgres, queue: str) -> None:
+    postgres_server.create(original := new_queue())
+    production, staging = Site(), Site()
+    production.url = postgres_server.address(original)
+    production.broker().publish(queue, messages(2), 0, 30)
+    postgres_server.execute(
+        "CREATE TABLE public.orders AS SELECT 7 AS id; CREATE TABLE public.postroom_outbox AS SELECT 1", original
+    )
+    dump = _run("pg_dump", "--exclude-schema=postroom*", "--exclude-table-data=postroom_outbox", production.url)
+    postgres_server.restore(copy := new_queue(), dump.encode())
+    staging.url = postgres_server.address(copy)
+    assert postgres_server.value("SELECT id FROM orders", copy) == 7
+    assert postgres_server.value("SELECT count(*) FROM postroom_outbox", copy) == 0
+    staging.broker().publish(queue, own := messages(1), 0, 30)
+    assert ids(staging.consumer().take(queue, 1, prefetch=10)) == ids(own)
+    assert (staging.broker().figures(queue).ready, production.broker().figures(queue).ready) == (0, 2)
+    for each, name in ((production, original), (staging, copy)):
+        each.end()
+        postgres_server.drop(name)
 
 
 def _events(server: Postgres, site: PostgreSQL) -> int:

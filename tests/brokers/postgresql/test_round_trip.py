@@ -6,6 +6,8 @@ import psycopg
 import pytest
 from psycopg import errors
 from tests.brokers.conformance.site import PostgreSQL
+from tests.pgbouncer import PgBouncer
+from tests.proxy import Proxy
 from tests.waiting import eventually
 
 from postroom.brokers.postgresql.address import server
@@ -87,3 +89,25 @@ def test_notifications_come_also_during_a_round_trip(site: PostgreSQL) -> None:
         heard: list[str] = []
         eventually(lambda: heard.extend(connection.notifications()) or heard == ["one", "two"], heard)
         connection.close()
+
+
+def test_a_pooler_gets_a_transaction_only_after_it_has_answered_the_previous_one(
+    site: PostgreSQL, bouncer: PgBouncer
+) -> None:
+    """PgBouncer before 1.21 would give the server to another client in the middle of the second."""
+    proxy = Proxy(bouncer.port)
+    link = Link(server(proxy.through(bouncer.address(site.database))))
+
+    def two() -> None:
+        with link.use(3.0) as connection, connection.round_trip() as trip:
+            proxy.down.held = True
+            for name in ("first", "second"):
+                trip.execute(BURY, (name, b""))
+                trip.commit()
+
+    with pytest.raises(psycopg.OperationalError, match="does not answer"):
+        two()
+    with psycopg.connect(site.server.address(site.database), autocommit=True) as other:
+        eventually(lambda: other.execute(BURIED).fetchall(), "the first is committed")
+        assert other.execute(BURIED).fetchall() == [("first",)]
+    proxy.close()

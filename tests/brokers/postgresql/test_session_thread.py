@@ -9,7 +9,7 @@ from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
-from postroom.brokers.postgresql import liveness, session_thread
+from postroom.brokers.postgresql import liveness, session_thread, sweep
 
 pytestmark = pytest.mark.postgres
 
@@ -79,3 +79,51 @@ def test_a_cancelled_event_leaves_no_claim_behind(site: PostgreSQL, broker: Brok
     consumer.ack(consumer.next(queue, 1))
     with psycopg.connect(site.url) as connection:
         eventually(lambda: not connection.execute("SELECT FROM postroom.claims").fetchall(), "no claim is left")
+
+
+def test_the_rows_of_an_open_import_are_not_read_again_and_again(
+    site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither by the looks of an idle consumer, nor by its claims."""
+    rows = 20_000
+    monkeypatch.setattr(session_thread, "LOOK", 0.01)
+    monkeypatch.setattr(sweep, "INTERVAL", 3600.0)
+    broker.declare(queue)
+
+    def value(query: str) -> int:
+        return site.server.value(query, site.database)
+
+    with psycopg.connect(site.server.address(site.database)) as importing:
+        insert = "INSERT INTO postroom.events (lane, body) SELECT %s, '' FROM generate_series(1, %s)"
+        importing.execute(insert, (queue, rows))
+        consumer = site.consumer()
+        consumer.subscribe(queue, 1)
+        looks = "SELECT seq_scan + idx_scan FROM pg_stat_user_tables WHERE relname = 'questions'"
+        eventually(lambda: value(looks) >= 40, "it has looked often")
+        broker.publish(queue, messages(40), 0, 30)
+        for _ in range(40):
+            consumer.ack(consumer.next(queue, 1))
+        site.close()
+        sessions = f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{site.database}'"
+        eventually(lambda: value(sessions) == 0, "the sessions have reported their statistics")
+        assert value("SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'events'") < 15 * rows
+        importing.commit()
+    assert len(site.consumer().take(queue, rows)) == rows
+
+
+def test_a_look_finds_events_that_nobody_has_announced(
+    site: PostgreSQL, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also those of a transaction that was open at the previous look, whether others have overtaken them or not."""
+    monkeypatch.setattr(sweep, "INTERVAL", 3600.0)
+    insert = "INSERT INTO postroom.events (lane, id, body) VALUES (%s, %s, '')"
+    consumer = site.consumer()
+    consumer.subscribe(queue, 10)
+    url = site.server.address(site.database)
+    with psycopg.connect(url) as first, psycopg.connect(url) as last, psycopg.connect(url, autocommit=True) as quick:
+        first.execute(insert, (queue, "first"))
+        quick.execute(insert, (queue, "quick"))
+        last.execute(insert, (queue, "last"))
+        for connection, name in ((quick, "quick"), (first, "first"), (last, "last")):
+            connection.commit()
+            assert ids(consumer.next(queue, 1)) == [name]
