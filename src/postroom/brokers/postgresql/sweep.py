@@ -115,6 +115,7 @@ def unreachable(connection: "Connection") -> dict[str, int]:
 
 
 def _repair(connection: "Connection", lane: str) -> None:
+    """Commits asynchronously, as a claim does: the epoch that follows a crash makes all events ready anyway."""
     with connection.round_trip() as trip:
         trip.execute(claims.LOCK, (claims.lock_of(connection.server.schema, lane),))
         trip.execute(_REPAIR, ([lane],))

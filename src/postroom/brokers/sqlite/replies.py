@@ -40,6 +40,7 @@ class Replies:
             with self._handle.reading() as connection:
                 if not connection.execute(_WAITING, (self.address,)).fetchall():
                     return []
+            # This commit need not wait for the disk: a power cut also ends the caller, and its replies then expire.
             with self._handle.transaction(durable=False) as connection:
                 rows = connection.execute(_FIRST, (self.address, AT_ONCE)).fetchall()
                 numbers = str([seq for seq, *_ in rows])

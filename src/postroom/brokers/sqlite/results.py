@@ -18,9 +18,10 @@ def results(path: str) -> ResultsThread:
 
 
 def _carry_out(handle: Handle, queries: list[Query]) -> None:
+    """The commit waits for the disk: a step whose result a power cut had undone would run again."""
     changes = any(query.changes for query in queries)
     try:
-        with handle.transaction(durable=False) if changes else handle.reading() as connection:
+        with handle.transaction() if changes else handle.reading() as connection:
             for query in queries:
                 cursor = connection.execute(query.statement.replace("%s", "?"), query.values)
                 query.found = cursor.rowcount if query.changes else cursor.fetchall()
