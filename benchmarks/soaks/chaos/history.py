@@ -135,13 +135,14 @@ class State(Entry):
 
     ``committed``: the events whose publishers' rows exist, which were written in the same transactions. ``effects``:
     how many rows the workers wrote for each event. ``results``: the state and result that ``event_status`` returns.
-    ``left``: everything that is not empty, and its size."""
+    ``left``: everything that is not empty, and its size. ``consumers``: how many each queue has."""
 
     committed: set[str] = field(default_factory=set)
     effects: dict[str, int] = field(default_factory=dict)
     dead: list[Letter] = field(default_factory=list)
     results: dict[str, tuple[str, str | None]] = field(default_factory=dict)
     left: dict[str, int] = field(default_factory=dict)
+    consumers: dict[str, int] = field(default_factory=dict)
 
 
 Record = Started | Publish | Answer | Cancel | Cancelled | Requeue | Began | Alive | Ended | Fault | Trouble | State

@@ -38,6 +38,7 @@ def play(plan: Plan, servers: Servers, folder: Path) -> list[Record]:
             _wait_for_publishers(stage)
         for node in plan.publishers:
             stage.stop(node)
+        _wait_for_consumers(stage)
         stage.history.write(_drain(stage))
         return stage.history.read()
 
@@ -93,6 +94,16 @@ def _wait_for_publishers(stage: Stage) -> None:
     if not until(lambda: not idle(), STUCK, pause=0.25):
         for node in idle():
             stage.history.write(Trouble(time.monotonic(), node, "did not publish again after the faults"))
+
+
+def _wait_for_consumers(stage: Stage) -> None:
+    """After the faults, every consumer must subscribe to every queue again, even if the others could do its work."""
+
+    def lacking() -> list[str]:
+        return [queue for queue, count in stage.look().consumers.items() if count < len(stage.plan.consumers)]
+
+    if not until(lambda: not lacking(), STUCK, pause=1.0):
+        stage.history.write(Trouble(time.monotonic(), "a consumer", f"did not subscribe to {lacking()} again"))
 
 
 def _drain(stage: Stage) -> State:

@@ -52,6 +52,7 @@ def look(results: bool) -> State:
     counts = {"in the outbox": left}
     for queue, figures in queue_figures(*QUEUES).items():
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
+        state.consumers[queue] = figures.consumers
         state.dead += dead_letters(queue) if figures.dead else []
     state.left = {what: count for what, count in counts.items() if count}
     state.committed = set(Committed.objects.values_list("event", flat=True))
