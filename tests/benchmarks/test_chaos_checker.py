@@ -219,12 +219,25 @@ class TestOrderAndLimits:
             ("postgresql", Harm.DISCONNECT, ["limit"]),
             ("postgresql", Harm.EXPIRE, []),
             ("postgresql", Harm.REWIND, []),
-            ("rabbitmq", Harm.DISCONNECT, []),
+            ("postgresql", Harm.SILENCE, ["limit"]),
+            ("rabbitmq", Harm.DISCONNECT, ["limit"]),
+            ("rabbitmq", Harm.SILENCE, []),
         ],
     )
     def test_which_faults_let_a_run_overlap(self, broker, harm, broken):
         story = self.two(broker, ordered=True).run("a", 1, 9).fault(harm, 2, nodes=[ONE])
         assert story.run("a", 3, node=TWO).run("b", 4, node=TWO).broken() == broken
+
+    @pytest.mark.parametrize(("frozen_until", "broken"), [(1.6, ["limit"]), (9, [])])
+    def test_on_rabbitmq_a_frozen_consumer_cannot_stop_its_worker(self, frozen_until, broken):
+        story = self.two("rabbitmq", limit=1).run("a", 1, 9).fault(Harm.DISCONNECT, 2, nodes=[ONE])
+        story.fault(Harm.STALL, 1.5, frozen_until, [ONE])
+        assert story.run("a", 5.5, node=TWO).run("b", 10).broken() == broken
+
+    def test_events_are_repeated_in_their_order(self):
+        story = self.two(ordered=True).run("a", 1).run("b", 2).fault(Harm.KILL, 2.6, nodes=[ONE])
+        assert story.run("a", 20, node=TWO).broken() == ["order"]
+        assert story.run("b", 21, node=TWO).broken() == []
 
 
 class TestOtherPromises:

@@ -107,13 +107,19 @@ def once(round: Round) -> Findings:
 
 
 def order(round: Round) -> Findings:
-    """With ``order_by``, an event begins only after the earlier ones of its key have ended for good."""
+    """With ``order_by``, an event begins only after the earlier ones of its key have ended for good. If it
+    runs again after later ones, because its acknowledgement was lost, these run again too."""
     for workload in round.plan.workloads:
         for events in round.by_key(workload) if workload.ordered else []:
             for place, later in enumerate(events):
                 for earlier in events[:place] if later.runs else []:
-                    if _precedes(round, earlier, later) and not _has_ended(earlier, later.runs[0].at):
+                    if not _precedes(round, earlier, later):
+                        continue
+                    if not _has_ended(earlier, later.runs[0].at):
                         yield "the second began before the first had ended", [earlier, later]
+                        break
+                    if _runs_last(round, earlier, later):
+                        yield "the first ran again after the second, and had the last word", [earlier, later]
                         break
 
 
@@ -228,6 +234,13 @@ def _precedes(round: Round, earlier: Event, later: Event) -> bool:
     if first.transaction and not second.transaction and not round.plan.shared:
         return False
     return earlier.answer.at < second.at or first.node == second.node
+
+
+def _runs_last(round: Round, earlier: Event, later: Event) -> bool:
+    runs = [run for run in earlier.runs if run.outcome == "done" and run.at > later.runs[-1].at]
+    if earlier.requeues or later.may_be_cancelled or later.letters or not _exists(round, later):
+        return False
+    return any(not reasons.for_a_late_repeat(round, earlier, run) for run in runs)
 
 
 def _has_ended(event: Event, moment: float) -> bool:

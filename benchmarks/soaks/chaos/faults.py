@@ -165,7 +165,7 @@ def silence_connections(stage: Stage, chance: Random) -> None:
     nodes = _some_nodes(stage, chance)
     links = [stage.links[node] for node in nodes]
     up, down = chance.choice(((True, True), (True, False), (False, True)))
-    with stage.harming(Harm.DISCONNECT, nodes):
+    with stage.harming(Harm.SILENCE, nodes):
         for link in links:
             link.up.held, link.down.held = up, down
         time.sleep(chance.choices((1.0, 5.0, BEYOND_THE_LEASE), (5, 5, 1))[0])

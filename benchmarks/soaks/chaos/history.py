@@ -98,7 +98,8 @@ class Harm(enum.Enum):
     STOP = "stops a process gracefully"
     STALL = "delays a node, for less than any timeout"
     EXPIRE = "freezes a consumer for longer than its lease"
-    DISCONNECT = "ends connections, or may end them"
+    DISCONNECT = "ends connections, and both ends notice"
+    SILENCE = "lets nothing pass, so that either end may give its connection up without the other noticing"
     REWIND = "replaces the database by a copy that lacks what was committed since the fault began"
 
 

@@ -37,7 +37,8 @@ def play(plan: Plan, servers: Servers, folder: Path) -> list[Record]:
             _cause_faults(stage)
             _wait_for_publishers(stage)
         for node in plan.publishers:
-            stage.stop(node)
+            with stage.harming(Harm.STOP, [node]):
+                stage.stop(node)
         _wait_for_consumers(stage)
         stage.history.write(_drain(stage))
         return stage.history.read()

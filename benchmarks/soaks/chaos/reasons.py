@@ -9,6 +9,10 @@ from .history import Fault, Harm
 MARGIN = 5.0
 """Seconds within which an undisturbed process has told the broker what it did, or has noticed a fault. It usually
 takes milliseconds."""
+RABBITMQ_WAITS = 3.0
+"""Seconds for which the keys of a lost consumer wait there."""
+LAST_PUBLISHES = 2.0
+"""Seconds for which a process that is stopped waits at least for what it is relaying. After that the relay dies."""
 
 
 def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
@@ -33,17 +37,17 @@ def for_a_crash(round: Round, event: Event) -> list[Fault]:
 
 def for_an_overlap(round: Round, event: Event, run: Run, moment: float) -> list[Fault]:
     """The faults that let other consumers ignore this run at ``moment``, in a queue with order or limits."""
-    harms = {Harm.EXPIRE, Harm.REWIND}
-    if round.plan.broker == "rabbitmq":  # it hands the events on as soon as the connection is gone
-        harms.add(Harm.DISCONNECT)
     return [
         fault
         for fault in round.faults
-        if fault.at < moment
-        and _voids(round, fault, event, run)
-        # The executors of a killed consumer end a moment after it.
-        and (fault.harm in harms or (fault.harm is Harm.KILL and run.until < fault.until + 1))
+        if fault.at < moment and _voids(round, fault, event, run) and _may_overlap(round, fault, run, moment)
     ]
+
+
+def for_a_late_repeat(round: Round, event: Event, run: Run) -> list[Fault]:
+    """The faults that let an event of an ordered queue run after a later one of its key has begun."""
+    published_again = [fault for fault in round.faults if _repeats_its_publish(round, fault, event)]
+    return published_again + for_an_overlap(round, event, run, run.at)
 
 
 def is_rewound(round: Round, began: float, ended: float) -> bool:
@@ -62,16 +66,34 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
             return run.pid == fault.pid
         case Harm.STOP:  # its grace was over
             return run.outcome == "killed" and run.at < fault.until and fault.at < run.until + MARGIN
-        case Harm.DISCONNECT | Harm.EXPIRE | Harm.REWIND:  # the run may begin later: executors get events in lists
+        case Harm.DISCONNECT | Harm.SILENCE | Harm.EXPIRE | Harm.REWIND:
+            # The run may begin after the fault, because executors get their events in lists.
             return event.publish.at < fault.until
     return False
+
+
+def _may_overlap(round: Round, fault: Fault, run: Run, moment: float) -> bool:
+    """See "Order when a consumer is lost"."""
+    if fault.harm in (Harm.EXPIRE, Harm.REWIND):
+        return True
+    if fault.harm is Harm.KILL:  # its executors end a moment after it
+        return run.until < fault.until + 1
+    if round.plan.broker != "rabbitmq":  # the others wait for longer than a short freeze lasts
+        return False
+    if fault.harm is Harm.DISCONNECT and moment >= fault.at + RABBITMQ_WAITS:
+        # The consumer has only a second to spare, which a freeze or a busy machine can take.
+        stalls = [each for each in round.faults if each.harm is Harm.STALL and run.node in each.nodes]
+        noticed = max([fault.until, *(each.until for each in stalls if each.at < fault.until + RABBITMQ_WAITS)])
+        return run.until < noticed + RABBITMQ_WAITS + 2
+    return fault.harm is Harm.SILENCE
 
 
 def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
     """Whether the fault may have come between a publish from the outbox and the deletion of its row."""
     if round.plan.shared or not event.publish.transaction or event.publish.at > fault.until:
         return False
-    if fault.harm not in (Harm.KILL, Harm.DISCONNECT):
+    cut_short = fault.harm is Harm.STOP and fault.until - fault.at > LAST_PUBLISHES
+    if fault.harm not in (Harm.KILL, Harm.DISCONNECT, Harm.SILENCE) and not cut_short:
         return False
     relayed = event.runs[0].at if event.runs else fault.at
     relays = {event.publish.node, *round.plan.relays}  # a publisher relays its own events

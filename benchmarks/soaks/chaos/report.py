@@ -5,11 +5,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from .checker import Violation
 from .events import Event, Round
 from .history import Record
 from .plan import Plan
+from .workloads import Workload
 
 SHOWN = 3
 """Violations of each rule that are shown with their events."""
@@ -24,7 +26,7 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         f"  repeat: {command(plan)}",
         f"  logs and history: {folder}",
         f"  database: {plan.database}; nodes: {' '.join(plan.nodes)}; behind PgBouncer: {plan.pooled or 'none'}",
-        *(f"  workload: {msgspec.json.encode(each).decode()}" for each in plan.workloads),
+        *(f"  workload: {_options(each)}" for each in plan.workloads),
     ]
     for fault in sorted(round.faults, key=lambda fault: fault.at):
         victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
@@ -44,6 +46,10 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
 def command(plan: Plan) -> str:
     """The command that plays this round again."""
     return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed}"
+
+
+def _options(workload: Workload) -> str:
+    return msgspec.json.encode(replace(workload, work=tuple(sorted(set(workload.work))))).decode()
 
 
 def _story(event: Event, zero: float) -> Iterator[tuple[float, str]]:

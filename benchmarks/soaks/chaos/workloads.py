@@ -62,7 +62,7 @@ def ordered(chance: Random) -> Workload:
     workload = _any(chance, "ordered")
     workload.ordered = True
     workload.keys = chance.choice((2, 6))
-    return workload
+    return _with_some_long_jobs(workload)
 
 
 def limited(chance: Random) -> Workload:
@@ -71,7 +71,7 @@ def limited(chance: Random) -> Workload:
     workload.keys = 3
     workload.together = (1, 1, 2)
     workload.urgent = chance.choice((0, 0.3))
-    return workload
+    return _with_some_long_jobs(workload)
 
 
 def unique(chance: Random) -> Workload:
@@ -113,6 +113,13 @@ def _any(chance: Random, queue: str, concurrencies: tuple[int, ...] = (1, 2, 4))
         failing=chance.choice((0, 0.15)),
         cancelled=chance.choice((0, 0.15)),
     )
+
+
+def _with_some_long_jobs(workload: Workload) -> Workload:
+    """Some jobs still run when their consumer has lost its connection, and another one could take over."""
+    if not workload.once:
+        workload.work = (*workload.work * 12, 6.0)
+    return workload
 
 
 WORKLOADS: tuple[Callable[[Random], Workload], ...] = (plain, slow, once, ordered, limited, unique, backlog)

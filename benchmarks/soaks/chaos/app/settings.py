@@ -6,7 +6,7 @@ import os
 SECRET_KEY = "for soaks"
 INSTALLED_APPS = ["postroom.django", "benchmarks.soaks.chaos.app"]
 DATABASES = {"default": {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True, **json.loads(os.environ["CHAOS_DATABASE"])}}
-POSTROOM = {"BROKER": "database"}
+POSTROOM = {"BROKER": "database", "PUBLISH_TIMEOUT": 30}  # so that only a fault makes a relay publish again
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 TIME_ZONE = "UTC"
 USE_I18N = False
