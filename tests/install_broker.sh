@@ -13,6 +13,7 @@ missing() {
     PATH="$PATH:/usr/sbin" command -v mariadbd >/dev/null || printf ' mariadb-server-core'
     command -v my_print_defaults >/dev/null || printf ' mariadb-client-core'
     command -v chromium-headless-shell >/dev/null || printf ' chromium-headless-shell'
+    command -v chromium >/dev/null || printf ' chromium' # the headless shell shows no notifications
     command -v supervisord >/dev/null || printf ' supervisor'
     command -v systemd-analyze >/dev/null || printf ' systemd'
     PATH="$PATH:/usr/sbin" command -v nginx >/dev/null || printf ' nginx-light'
