@@ -14,6 +14,7 @@ it names (``tests/build_broker.sh`` makes them; only root can run them).
 
 import base64
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -68,12 +69,25 @@ def command(program: str, *arguments: str) -> list[str]:
     return ["unshare", "--mount", "--propagation", "private", "sh", "-ec", INSIDE, root, program, *arguments]
 
 
+def _own_ports() -> list[int]:
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    ports = range(15_000 + worker, 32_000, workers)
+    return random.SystemRandom().sample(ports, len(ports))
+
+
+_PORTS = itertools.cycle(_own_ports())
+
+
 def free_ports(count: int) -> list[int]:
     """Ports of 127.0.0.1 that nobody listens on at this moment. They are none of those that the system gives to
-    connections, one of which could have it when a server wants it, or wants it again."""
+    connections, one of which could have it when a server wants it, or wants it again.
+
+    Each process of xdist has its own share of the ports, and hands out none twice: a server may not listen yet, or be
+    down for a while."""
     found: list[int] = []
     while len(found) < count:
-        port = random.SystemRandom().randrange(15_000, 32_000)
+        port = next(_PORTS)
         with socket.socket() as trying, contextlib.suppress(OSError):
             trying.bind(("127.0.0.1", port))
             found.append(port)
