@@ -51,7 +51,7 @@ def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         shutil.copy(ROOT / name, tree)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "venv"], check=True)
     python = folder / "venv/bin/python"
-    install = [sys.executable, "-m", "pip", "--python", str(python), "install", f"{tree}[django]"]
+    install = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile", f"{tree}[django]"]
     if request.param == "pinned":
         install += ["--constraint", str(ROOT / "constraints.txt")]
     ended = subprocess.run(install, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -277,7 +277,8 @@ def test_a_silent_service_does_not_stop_the_others(
     push(ada, Notification("Hello"))
     drained = postroom.drain(raises=False)
     assert (drained.done, drained.failed >= 3) == (6, True)
-    assert len(services.received) == 5
+    # On a busy machine another service may exceed this short timeout too, and then gets its notification again.
+    assert len({each.address for each in services.received}) == 5
 
 
 def test_a_lost_answer_is_repeated_with_the_same_id(ada: str, services: PushServices, postroom: Any) -> None:
