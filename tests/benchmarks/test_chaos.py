@@ -21,14 +21,21 @@ def test_a_round_on_sqlite():
 
 
 @pytest.mark.postgres
-@pytest.mark.parametrize(("seed", "parts"), [(11793, "limited once unique crash_broker kill_consumer")])
+@pytest.mark.parametrize(
+    ("seed", "parts"),
+    [
+        (11793, "limited once unique crash_broker kill_consumer"),
+        (30, "once cut_over fail_over"),
+        (8, "backlog restore_backup fail_over crash_broker"),
+    ],
+)
 def test_a_round_on_postgresql(postgres_installed, seed, parts):
     holds("postgresql", seed, parts)
 
 
 @pytest.mark.rabbitmq
 def test_a_round_on_rabbitmq(rabbit_installed):
-    holds("rabbitmq", 5701, "ordered once slow cut_connections kill_relay kill_consumer kill_executor")
+    holds("rabbitmq", 37802, "backlog limited once slow cut_connections kill_relay kill_consumer kill_executor")
 
 
 def test_a_seed_always_draws_the_same_plan():
