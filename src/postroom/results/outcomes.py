@@ -1,5 +1,6 @@
 """What events returned, or why they were buried, in queues with ``keep_results``. For ``event_status``."""
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +15,7 @@ from postroom.wire.message import Headers
 from postroom.wire.reply import WrongReply, encoded
 
 from .patience import patient_results
-from .results import DONE, FAILED, Row, results, results_beside
+from .results import DONE, Row, results, results_beside
 
 
 def kept_for(queue: str) -> bool:
@@ -72,4 +73,5 @@ def buried(letter: dead_letter.DeadLetter, _: Headers) -> None:
     assignment = registry.assignments()[letter.queue]
     if assignment.options.keep_results is not None:
         body = msgspec.json.encode(letter.reason)
-        patient_results(letter.queue).set_own(letter.id, FAILED, "", body, assignment.options.keep_results)
+        died = letter.died or time.time()
+        patient_results(letter.queue).set_buried(letter.id, body, died, assignment.options.keep_results)

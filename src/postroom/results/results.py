@@ -77,6 +77,7 @@ _SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
 """  # noqa: S608
 _SET_UNLESS_ENDED: Final = f"{_SET_OWN} AND state NOT IN {ENDED}"
+_SET_IF_OLDER: Final = f"{_SET_OWN} AND at <= %s"
 _CHANGE_OWN: Final = f"{_SET_OWN} AND state = %s"
 # If the answer is lost, these are asked again: then what they have done must be found.
 _SET_MINE: Final = f"{_SET_UNLESS_ENDED} AND (source = %s OR (state = %s AND body = %s))"
@@ -217,6 +218,11 @@ class Results:
         statement = _SET_UNLESS_ENDED if unless_ended else _SET_OWN
         if not self._write_own(statement, event, state, source, body, kept):
             self.add(event, "", 0, state, source, body, kept)
+
+    def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
+        """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
+        if not self._write_own(_SET_IF_OLDER, event, FAILED, "", reason, kept, died):
+            self.add(event, "", 0, FAILED, "", reason, kept)
 
     def set_mine(self, event: str, runner: str, state: int, source: str, body: bytes) -> bool:
         """As ``set_own``, for the event that runs the flow. False if that is another one by now, or if the flow has

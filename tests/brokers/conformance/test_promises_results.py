@@ -1,5 +1,6 @@
 """The table of what flows remember."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -60,3 +61,14 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkey
     monkeypatch.setattr(results, "_cleaned", {})
     its.clean()
     assert [len(its.of(event)) for event in ("ended", "alive", "never begun")] == [0, 2, 1]
+
+
+def test_a_burial_that_is_reported_late_keeps_a_newer_result(broker: Broker, queue: str) -> None:
+    """The event was requeued and has finished before the process of ``on_buried`` got to it."""
+    stored, died = Results(table(broker), queue), time.time() - 1
+    stored.set_own("requeued", DONE, "", b"7", 60)
+    stored.set_buried("requeued", b'"why"', died, 60)
+    stored.set_own("published again", DONE, "", b"7", 60)
+    for event in ("published again", "dead"):
+        stored.set_buried(event, b'"why"', time.time(), 60)
+    assert [stored.one(event).body for event in ("requeued", "published again", "dead")] == [b"7", b'"why"', b'"why"']
