@@ -11,7 +11,7 @@ import pytest
 
 from postroom.wire import headers as h
 from postroom.wire.message import Header
-from tests.consumer.stage import Stage, children, kill
+from tests.consumer.stage import Stage, alive, children, kill
 from tests.consumer.test_limits import publish_pages
 from tests.proxy import Proxy
 from tests.rabbit import RabbitNode
@@ -258,3 +258,21 @@ def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     stage.open_gate()
     stage.until(lambda: len(stage.ns()) == 4)
     assert sorted(stage.ns()) == ["a0", "a300", "b0", "b300"]
+
+
+def test_a_key_moves_only_after_a_disconnected_consumer_has_stopped_it(stage: Stage, rabbit_node: RabbitNode) -> None:
+    proxy = Proxy(rabbit_node.port)
+    stage.broker.declare("ordered_threads", keys=True)
+    stage.broker.purge("ordered_threads")
+    flags, app = ("--queue", "ordered_threads"), "tests.apps.ordered"
+    stage.consumer(*flags, app=app, POSTROOM_BROKER=proxy.through(stage.url))
+    stage.publish("ordered_threads", {"do": "gate", "n": 1, "key": "a"}, {"n": 2, "key": "a"}, headers={h.KEY: "a"})
+    stage.until(lambda: stage.ns("begin") == [1])
+    stage.consumer(*flags, app=app)
+    stage.until(lambda: stage.broker.figures("ordered_threads").consumers == 2)
+    proxy.close()
+    stage.until(lambda: stage.ns("begin") == [1, 1])
+    assert not alive(stage.effects("begin")[0]["pid"])
+    stage.open_gate()
+    stage.until(lambda: 2 in stage.ns())
+    assert stage.ns() == [1, 2]
