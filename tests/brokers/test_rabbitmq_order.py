@@ -301,3 +301,21 @@ def test_a_standby_passes_on_no_urgent_events(
     eventually(lambda: consumers_of_urgent() == 1, "it has taken up the shard")
     eventually(lambda: consumers_of_urgent() == 0, "it has left the urgent events to the active consumer")
     standby.close()
+
+
+def test_acknowledgements_just_before_a_shard_is_given_up_count(broker: RabbitMQBroker, queue: str) -> None:
+    broker.publish(queue, [Message(new_id(), b"{}", {KEY: "a"}, time.time()) for _ in range(250)], 0, 30)
+    first, second = Consumer(broker), Consumer(broker)
+    first.subscribe_ordered(queue, 10)
+    unfinished, *finished = first.next(queue, 250)
+
+    async def finish_and_close() -> None:
+        first._hold.ack(finished)  # behind an unfinished event, each needs an acknowledgement of its own
+        await first._hold.close()
+
+    first._run(finish_and_close())
+    first.close()
+    broker.publish(queue, [last := Message(new_id(), b"{}", {KEY: "a"}, time.time())], 0, 30)
+    second.subscribe_ordered(queue, 10)
+    assert [each.message.id for each in second.next(queue, 2)] == [unfinished.message.id, last.id]
+    second.close()

@@ -95,7 +95,14 @@ class Shard(Subscription):
         self._session.realign(self)
 
     async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Does not cancel the consumer: what is on its way to it would return before the rest does."""
+        """Waits until the shard has all acknowledgements: see ``Channel.close``. The consumer must not be cancelled
+        for that, because what is on its way to it would return before the rest does. So a second one subscribes,
+        which gets nothing, and is cancelled."""
+        if consumer is not None:
+            standby = self._next_tag()
+            await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
+            await channel.call("basic_cancel", consumer_tag=standby)
+        await self._cancel_urgent()
 
     async def give_back_when_aligned(self, tags: Sequence[Tag]) -> None:
         self.give_back(tags)
