@@ -12,9 +12,9 @@ from contextlib import suppress
 import uvloop
 from aiohttp import web
 
-from postroom import settings
 from postroom.brokers.connect import connect
 from postroom.live.send import EVENTS, TO
+from postroom.runtime import runtime
 
 clients: defaultdict[str, set[web.WebSocketResponse]] = defaultdict(set)
 
@@ -33,7 +33,7 @@ async def serve(request: web.Request) -> web.WebSocketResponse:
 
 
 async def main() -> None:
-    broker = connect(settings.settings().broker)
+    broker = connect(runtime.settings().broker)
     newest = await asyncio.to_thread(broker.newest, EVENTS)
     reader = broker.reader(EVENTS, newest.offset)
     application = web.Application()

@@ -4,24 +4,31 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from postroom.errors import StepFailed
+from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
 from postroom.publish.cancel import cancel_event
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, queue_json_publish_many
 from postroom.publish.request import aqueue_json_request, queue_json_request
 from postroom.queues.assign import assign_queue
 from postroom.queues.dead_letter import DeadLetter, on_buried
+from postroom.queues.discovery import load_configured
 from postroom.queues.middleware import around_consume, around_publish
 from postroom.queues.queue import Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.schedule_times import Tick, cron
 from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
 from postroom.queues.worker import BatchWorker, Worker
-from postroom.settings import configure
-from postroom.wire.event import Event, Progress, current_event, current_events
+from postroom.runtime.attempt import current_event, current_events
+from postroom.runtime.configuration import Configuration
+from postroom.runtime.configure import configure
+from postroom.runtime.extensions import Extensions
+from postroom.runtime.registry import Registry
+from postroom.runtime.runtime import Runtime, start
+from postroom.wire.event import Event, Progress
 
 if TYPE_CHECKING:
-    from postroom.flows.flow import anotify_flow, flow, notify_flow
-    from postroom.flows.run import Run
+    from postroom.extensions.flows.flow import anotify_flow, flow, notify_flow
+    from postroom.extensions.flows.run import Run
     from postroom.operate.event_status import EventStatus, aevent_status, event_status
     from postroom.operate.figures import QueueFigures, queue_figures
 
@@ -70,11 +77,14 @@ __all__ = [
 
 __version__ = "0.1.0"
 
+# The runtime is assembled here and nowhere else. It connects to nothing, and loads no extension, until it is used.
+start(Runtime(Configuration(), Registry(load_configured), Extensions(CATALOG)))
+
 _LATE = {
-    "flow": "flows.flow",
-    "notify_flow": "flows.flow",
-    "anotify_flow": "flows.flow",
-    "Run": "flows.run",
+    "flow": "extensions.flows.flow",
+    "notify_flow": "extensions.flows.flow",
+    "anotify_flow": "extensions.flows.flow",
+    "Run": "extensions.flows.run",
     "EventStatus": "operate.event_status",
     "aevent_status": "operate.event_status",
     "event_status": "operate.event_status",

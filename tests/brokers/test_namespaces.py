@@ -10,7 +10,7 @@ from tests.rabbit import RabbitNode
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import SettingsError
-from postroom.settings import override, settings
+from postroom.runtime.runtime import override, settings
 from postroom.url import in_namespace
 from postroom.wire.message import Message, new_id
 

@@ -19,8 +19,8 @@ from postroom.brokers.rabbitmq.declaring import make
 from postroom.errors import UnknownQueue
 from postroom.operate.queue_names import check
 from postroom.operate.run_checks import declared_bounds, of_queues
-from postroom.queues import registry
 from postroom.queues.queue import Queue
+from postroom.runtime import runtime
 from postroom.wire.message import Message, new_id
 
 pytestmark = pytest.mark.rabbitmq
@@ -31,9 +31,9 @@ MANY = 40
 
 @pytest.fixture(autouse=True)
 def registered() -> Iterator[None]:
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def messages(count: int) -> list[Message]:

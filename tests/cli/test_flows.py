@@ -5,7 +5,7 @@ import json
 import pytest
 
 from postroom.cli.main import main
-from postroom.publish.publish import broker
+from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from tests.operate.test_flows import write_flows
 

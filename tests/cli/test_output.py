@@ -8,7 +8,7 @@ import pytest
 from postroom.cli.verbs import typed
 from postroom.operate.formatting import clipped, moment, payload, span
 from postroom.printable import json_line, safe, safe_lines
-from postroom.settings import override
+from postroom.runtime.runtime import override
 from tests.project import Project
 
 NASTY = "a\x1b]0;owned\x07\x9b2J\u202eb\r\nc"

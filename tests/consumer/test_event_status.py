@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from postroom import EventStatus, Progress, Queue, aevent_status, assign_queue, event_status, queue_json_publish
-from postroom.queues import registry
-from postroom.settings import override
+from postroom.runtime import runtime
+from postroom.runtime.runtime import override
 from tests.consumer.stage import Stage
 from tests.rabbit import RabbitNode
 
@@ -20,7 +20,7 @@ APP = "tests.apps.kept"
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
     """Its broker is this process's own too."""
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     url = f"sqlite:///{tmp_path}/postroom.db"
     override(broker=url, app=APP)
     sys.modules.pop(APP, None)  # an earlier test may have imported it, and forgotten its queues
@@ -28,7 +28,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     its = Stage(tmp_path, url)
     yield its
     override(broker=None, app=None)
-    snapshot.restore()
+    runtime.swap(snapshot)
     its.end()
 
 
@@ -58,7 +58,7 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     """Without Django it has no place for results, and says so before an event is lost."""
     stage = Stage(tmp_path, rabbit_node.url)
     override(broker=rabbit_node.url)
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     Queue("plain")
     assign_queue("kept", keep_results=60)(lambda event: None)
     try:
@@ -77,5 +77,5 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
         stage.meant_to_stumble(consumer)
     finally:
         override(broker=None)
-        snapshot.restore()
+        runtime.swap(snapshot)
         stage.end()

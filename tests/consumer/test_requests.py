@@ -18,8 +18,8 @@ import pytest
 
 from postroom import Queue, aqueue_json_request, queue_json_publish, queue_json_request
 from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
-from postroom.queues import registry
-from postroom.settings import override
+from postroom.runtime import runtime
+from postroom.runtime.runtime import override
 from postroom.wire import headers as h
 from tests.consumer.stage import Stage, children
 from tests.forked import Process
@@ -42,14 +42,14 @@ def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
             for name in QUEUES:
                 channel.queue_delete(name)
                 channel.queue_delete(f"{name}.dead")
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     for name in QUEUES:
         Queue(name, dict[str, Any], max_bytes=10_000)
     override(broker=url)
     its = Stage(tmp_path, url)
     yield its
     override(broker=None)
-    snapshot.restore()
+    runtime.swap(snapshot)
     its.end()
 
 

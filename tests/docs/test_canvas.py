@@ -9,7 +9,7 @@ import celery
 import pytest
 
 from postroom import Run, StepFailed, flow, queue_json_publish
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 
 from .pages import ROOT
@@ -19,9 +19,9 @@ _ROW = re.compile(r"^\| `([^`]+)`.* \| (`[^`]+`(?:<br>`[^`]+`)*).* \|$", re.MULT
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def add(a, b):

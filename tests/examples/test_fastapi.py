@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from postroom.queues.registry import Snapshot
-from postroom.settings import use
+from postroom.runtime import runtime
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
 
@@ -31,11 +30,10 @@ def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleT
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, "fastapi_app", module)
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     spec.loader.exec_module(module)
     yield module
-    snapshot.restore()
-    use({}, Path.cwd(), "default")
+    runtime.swap(snapshot)
 
 
 def post(example: ModuleType, event: object) -> Any:

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from postroom import configure, settings
+from postroom import configure
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.live.server import LiveServer
 from postroom.live.token import issue
+from postroom.runtime import runtime
 from postroom.wire.message import new_id
 from tests.rabbit import RabbitNode, free_ports
 from tests.waiting import PATIENCE
@@ -62,7 +63,7 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """An empty broker, which ``send_event`` uses too."""
     if request.param == "sqlite":
         configure(broker=f"sqlite:///{tmp_path}/postroom.db")
-        yield settings.settings().broker
+        yield runtime.settings().broker
     else:
         node: RabbitNode = request.getfixturevalue("rabbit_node")
         vhost = new_id()
@@ -70,7 +71,7 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
         configure(broker=url)
         yield url
         node.delete_vhost(vhost)
-    settings.use({}, tmp_path, "test")
+    runtime.current().configuration.use({}, tmp_path, "test")
 
 
 @pytest.fixture

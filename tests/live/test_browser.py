@@ -13,7 +13,7 @@ from postroom.live import revoke
 from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.wire.headers import CANCELS
 from tests.live.conftest import Server, token
 from tests.waiting import PATIENCE
@@ -73,10 +73,10 @@ def site() -> Iterator[Site]:
 
 @pytest.fixture(autouse=True)
 def notes() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     Queue("notes", dict[str, str])
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 @pytest.fixture

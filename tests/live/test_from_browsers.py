@@ -29,8 +29,7 @@ from postroom.live import revoke
 from postroom.live.from_browsers import PUBLISHER, Refused
 from postroom.live.outcomes import tell_publishers
 from postroom.live.token import issue
-from postroom.queues import dead_letter, middleware
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 from postroom.wire.headers import CANCELS
 from postroom.wire.message import Message
@@ -49,10 +48,10 @@ class Note:
 
 @pytest.fixture(autouse=True)
 def notes() -> Iterator[Queue[Note]]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     Queue("secrets", Note)
     yield Queue("notes", Note, max_attempts=1)
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def waiting(server: Server, queue: str) -> list[Message]:
@@ -271,8 +270,6 @@ def test_tokens_for_publishing_need_a_user_with_a_short_id() -> None:
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch, postroom: Room) -> Callable[[], list[tuple[str, str, str]]]:
     """What user 7 was told: the event's id, its state and the reason."""
-    monkeypatch.setattr(middleware, "around_consumes", [])
-    monkeypatch.setattr(dead_letter, "_functions", [])
     tell_publishers()
 
     def told() -> list[tuple[str, str, str]]:
@@ -339,7 +336,6 @@ def test_of_an_async_worker_too(notes: Queue[Note], postroom: Room, told: Any) -
 def test_a_worker_does_not_run_again_because_its_user_cannot_be_told(
     notes: Queue[Note], postroom: Room, told: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(middleware, "_publishing", [])
     read: list[Note] = []
     assign_queue(notes)(lambda note: read.append(note))
     queue_json_publish(notes, Note("hello"), event_id="7:a", headers={PUBLISHER: "7"})

@@ -7,7 +7,7 @@ import pytest
 
 from postroom import Queue
 from postroom.live import presence
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from tests.waiting import PATIENCE
 
 
@@ -26,7 +26,7 @@ def test_who_stays_connected_is_reported_again(postroom: Any, monkeypatch: pytes
                 await asyncio.sleep(0.01)
         reporting.cancel()
 
-    before = Snapshot()
+    before = runtime.swap(runtime.current().copy())
     queue = Queue("presence", dict[str, Any])
     asyncio.run(listen())
-    before.restore()
+    runtime.swap(before)

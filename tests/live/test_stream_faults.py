@@ -11,9 +11,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from postroom import asend_event, configure, settings
+from postroom import asend_event, configure
 from postroom.errors import BrokerError
 from postroom.live.send import EVENTS
+from postroom.runtime import runtime
 from postroom.wire.message import new_id
 from tests.live.client import LiveClient, Reload, Transport
 from tests.live.conftest import Server, token
@@ -94,7 +95,7 @@ def stream(rabbit_node: RabbitNode, tmp_path: Path) -> Any:
     _delete(rabbit_node)
     yield rabbit_node
     _delete(rabbit_node)
-    settings.use({}, tmp_path, "test")
+    runtime.current().configuration.use({}, tmp_path, "test")
 
 
 def _delete(node: RabbitNode) -> None:
@@ -145,7 +146,7 @@ def test_the_leader_is_killed_in_a_cluster_of_three(tmp_path: Path) -> None:
         asyncio.run(_kill_leader(cluster, servers))
         for server in servers:
             server.stop()
-        settings.use({}, tmp_path, "test")
+        runtime.current().configuration.use({}, tmp_path, "test")
 
 
 async def _kill_leader(cluster: RabbitCluster, servers: list[Server]) -> None:

@@ -8,8 +8,8 @@ import pytest
 from postroom.errors import PostroomError
 from postroom.live.page import token
 from postroom.live.token import BadToken, check, issue, own_audience
-from postroom.queues import registry
 from postroom.queues.queue import Queue
+from postroom.runtime import runtime
 
 SECRET = "a secret of at least 32 characters"
 
@@ -21,7 +21,7 @@ def test_it_names_the_user_and_the_audiences() -> None:
 
 def test_the_queues_are_the_third_argument_or_the_fourth(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("POSTROOM_LIVE_SECRET", SECRET)
-    kept = registry.Snapshot()
+    kept = runtime.swap(runtime.current().copy())
     notes = Queue("notes")
     made = [
         token(7, ["team:1"], [notes]),
@@ -29,7 +29,7 @@ def test_the_queues_are_the_third_argument_or_the_fourth(monkeypatch: pytest.Mon
         token(7, ["team:1"], 4e9, [notes]),
         token(7, ["team:1"], publish=notes),
     ]
-    kept.restore()
+    runtime.swap(kept)
     assert {check(SECRET, each).queues for each in made} == {("notes",)}
     assert {check(SECRET, each).audiences for each in made} == {("team:1", own_audience("7"))}
     assert check(SECRET, token(7, ["team:1"], 4e9)).issued == 4e9

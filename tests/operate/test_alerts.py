@@ -17,7 +17,7 @@ from postroom.errors import SettingsError
 from postroom.operate.alerts import QUIET, Incident, compare, send_alert
 from postroom.operate.run_checks import Status
 from postroom.policy.checks import Level, State
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 from tests.consumer.stage import ROOT, Stage
 from tests.smtp import MailServer
 from tests.waiting import PATIENCE

@@ -7,8 +7,7 @@ import pytest
 
 from postroom import Queue, configure
 from postroom.operate.dead import replace, with_text
-from postroom.publish import publish
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -46,16 +45,16 @@ def test_a_payload_that_is_no_json() -> None:
 
 
 def test_an_urgent_event_is_urgent_with_another_payload() -> None:
-    known = Snapshot()
+    known = runtime.swap(runtime.current().copy())
     Queue("orders")
     configure(broker="memory://replaced")
-    broker = publish.broker()
+    broker = runtime.broker()
     urgent = Message("1", b"1", {h.URGENT: True, "mine": 1}, 0.0)
     replace(broker, "orders", urgent, "2")
     (event,) = broker.peek("orders", 9)
     assert (event.body, event.headers) == (b"2", {h.URGENT: True, "mine": 1})
     configure()
-    known.restore()
+    runtime.swap(known)
 
 
 def letter(payload: Any) -> Message:

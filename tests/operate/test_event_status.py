@@ -20,17 +20,17 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
-from postroom.publish.publish import broker
-from postroom.queues import registry
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from postroom.wire.headers import TRACEBACK
 
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def test_an_event_without_a_kept_result(postroom: Room) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from postroom import Queue, queue_figures, queue_json_publish, queue_json_publish_many
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.queues import registry
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 
 from .test_listing import Patchy
@@ -14,9 +14,9 @@ from .test_listing import Patchy
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def test_the_figures_of_queues(postroom: Room) -> None:

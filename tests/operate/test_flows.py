@@ -10,23 +10,23 @@ from postroom import Bury, Run, StepFailed, flow, notify_flow, queue_json_publis
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import PostroomError
-from postroom.flows.waiting import Waiting
+from postroom.extensions.flows.waiting import Waiting
+from postroom.extensions.results.results import BEGUN, DEAD, DONE, RUNS, SLEEPS, WAITS, results_beside
 from postroom.operate import flows
 from postroom.operate.flow_details import Step, look
 from postroom.operate.flows import Flow
 from postroom.operate.listing import ListedQueue, Listing, with_flows
-from postroom.publish.publish import broker
-from postroom.queues.registry import Snapshot
-from postroom.results.results import BEGUN, DEAD, DONE, RUNS, SLEEPS, WAITS, results_beside
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from postroom.wire.message import Message
 
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def pay(order: str) -> str:

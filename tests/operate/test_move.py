@@ -10,9 +10,9 @@ import pytest
 
 from postroom.brokers.base import Broker, Fate
 from postroom.brokers.connect import connect
+from postroom.extensions.results.results import DONE, RUNS, WAITS, results_of
 from postroom.operate.move import move
-from postroom.queues import framework
-from postroom.results.results import DONE, RUNS, WAITS, results_of
+from postroom.runtime import runtime
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from tests.brokers.conformance.consumer import Consumer
@@ -142,7 +142,7 @@ def test_what_the_applications_database_remembers_stays(
     assert its is not None
     django = SimpleNamespace(results=lambda using: partial(its))
     with monkeypatch.context() as patched:
-        patched.setattr(framework, "current", django)
+        patched.setattr(runtime.current().configuration, "database", django)
         patched.setattr("postroom.operate.move.kept_for", lambda queue: True)
         for broker in brokers:
             patched.setattr(broker, "results", None)

@@ -7,8 +7,8 @@ import pytest
 from postroom import configure
 from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
-from postroom.publish import publish
 from postroom.relay.drain import drain
+from postroom.runtime import runtime
 from tests import database as databases
 
 ROWS = 20_000
@@ -27,7 +27,7 @@ def test_a_window_costs_the_same_however_many_rows_wait(database: databases.Data
         f"convert_to('{{\"id\":\"' || n || '\"}}', 'UTF8'), '\\x7b7d' FROM generate_series(1, {ROWS}) AS n"
     )
     assert drain(outbox, "guests", wait=False) is True
-    assert [message.id for message in publish.broker().peek("guests", 3)] == ["1", "2", "3"]
+    assert [message.id for message in runtime.broker().peek("guests", 3)] == ["1", "2", "3"]
     cursor.execute("SELECT pg_stat_force_next_flush()")
     cursor.execute("SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'postroom_outbox_queue'")
     assert 2000 <= cursor.fetchone()[0] < 2500  # once for their sizes

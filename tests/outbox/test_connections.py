@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.dialect import Dialect
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 from tests.database import Database
 
@@ -34,9 +34,9 @@ on_postgres = pytest.mark.parametrize(
 
 @pytest.fixture
 def jobs() -> Iterator[Queue[Any]]:
-    known = Snapshot()
+    known = runtime.swap(runtime.current().copy())
     yield Queue("jobs")
-    known.restore()
+    runtime.swap(known)
 
 
 @pytest.fixture

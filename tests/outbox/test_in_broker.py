@@ -16,8 +16,7 @@ from sqlalchemy.orm import Session
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, OutboxError
-from postroom.publish import publish
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from tests.database import Database
 from tests.postgres import Postgres
 from tests.waiting import PATIENCE
@@ -32,16 +31,16 @@ pytestmark = [
 
 @pytest.fixture
 def jobs() -> Iterator[Queue[Any]]:
-    known = Snapshot()
+    known = runtime.swap(runtime.current().copy())
     yield Queue("jobs")
-    known.restore()
+    runtime.swap(known)
 
 
 @pytest.fixture
 def broker(database: Database, postgres_server: Postgres) -> Iterator[Broker]:
     configure(broker=postgres_server.address(str(database.django["NAME"])))
-    yield publish.broker()
-    publish.disconnect()
+    yield runtime.broker()
+    runtime.current().disconnect()
     configure()
 
 
@@ -126,7 +125,7 @@ def test_another_database_needs_an_outbox(
     database: Database, broker: Broker, jobs: Queue[Any], postgres_server: Postgres
 ) -> None:
     broker.declare("jobs")
-    publish.disconnect()
+    runtime.current().disconnect()
     name = str(database.django["NAME"])
     postgres_server.execute(f'CREATE DATABASE "{name}_copy" TEMPLATE "{name}"')
     with (

@@ -13,7 +13,7 @@ import pytest
 
 from postroom import Queue, cancel_event, configure, queue_json_publish, queue_json_publish_many
 from postroom.brokers.base import Broker
-from postroom.publish import publish
+from postroom.runtime import runtime
 from tests.database import Database
 from tests.waiting import PATIENCE, eventually
 
@@ -159,4 +159,4 @@ def test_consumers_empty_the_outbox_without_a_relay(address: str, broker: Broker
     assert in_outbox(address) == 2
     with app.consuming():
         eventually(lambda: app.ran() == ["left"] and in_outbox(address) == 0)
-    assert publish.broker().figures("jobs").delayed == 0
+    assert runtime.broker().figures("jobs").delayed == 0

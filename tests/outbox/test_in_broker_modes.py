@@ -14,7 +14,7 @@ from postroom import Queue, cancel_event, configure, queue_json_publish
 from postroom.brokers.base import Broker
 from postroom.errors import OutboxError
 from postroom.outbox.dialect import schema
-from postroom.publish import publish
+from postroom.runtime import runtime
 from tests.database import Database
 from tests.postgres import Postgres
 
@@ -115,4 +115,4 @@ def test_the_outbox_is_bypassed_when_the_broker_cannot_log_in(address: str, brok
     with psycopg.connect(address) as connection:
         queue_json_publish(jobs, 1, connection=connection)
     configure(broker=address)
-    assert (waiting(publish.broker()), in_outbox(address)) == ([1], 0)
+    assert (waiting(runtime.broker()), in_outbox(address)) == ([1], 0)

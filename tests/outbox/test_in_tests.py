@@ -12,7 +12,7 @@ from postroom import Queue, configure, queue_json_publish
 from postroom.errors import OutboxError
 from postroom.outbox.database import PATIENCE
 from postroom.outbox.dialect import schema
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing.room import Room, open_room
 
 PATH = ""
@@ -26,11 +26,11 @@ def connect() -> sqlite3.Connection:
 @pytest.fixture
 def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Queue[int]]:
     monkeypatch.setattr(f"{__name__}.PATH", str(tmp_path / "shop.db"))
-    known = Snapshot()
+    known = runtime.swap(runtime.current().copy())
     configure(outbox=f"{__name__}:connect")
     yield Queue("jobs", int)
     configure()
-    known.restore()
+    runtime.swap(known)
 
 
 @pytest.fixture

@@ -9,16 +9,16 @@ from typing import NamedTuple
 import psycopg
 import pytest
 
-from postroom.queues import registry
+from postroom.runtime import runtime
 from tests.postgres import Postgres
 from tests.rabbit import RabbitNode
 
 
 @pytest.fixture(autouse=True)
 def own_registry() -> Iterator[None]:
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 class Place(NamedTuple):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from postroom import Queue, configure, queue_json_publish
 from postroom.errors import PublishUnknown
-from postroom.publish.publish import broker
+from postroom.runtime.runtime import broker
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids
 from tests.publish.conftest import Place

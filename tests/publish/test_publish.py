@@ -13,8 +13,8 @@ import pytest
 
 from postroom import Queue, aqueue_json_publish, queue_json_publish, queue_json_publish_many
 from postroom.errors import PostroomError, UnknownQueue, WrongPayload
-from postroom.publish import publish
-from postroom.queues import framework, middleware
+from postroom.queues import middleware
+from postroom.runtime import runtime
 from postroom.wire import headers as h
 from postroom.wire.message import MOST_HEADERS, Message
 
@@ -43,7 +43,7 @@ class Sent(list[tuple[str, Message, float]]):
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     its = Sent()
-    monkeypatch.setattr(framework, "current", its)
+    monkeypatch.setattr(runtime.current().configuration, "database", its)
     return its
 
 
@@ -172,9 +172,7 @@ def test_on_a_running_loop(invites: Queue[Invite], sent: Sent) -> None:
 
 
 def test_middleware_around_publish(invites: Queue[Invite], monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
-    monkeypatch.setattr(middleware, "_publishing", [])
     monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/postroom.db")
-    monkeypatch.setattr(publish, "_brokers", {})
     said: list[str] = []
 
     @middleware.around_publish
@@ -186,7 +184,7 @@ def test_middleware_around_publish(invites: Queue[Invite], monkeypatch: pytest.M
 
     queue_json_publish_many(invites, [Invite("a"), Invite("b")])
     assert said == ["test_invites 2"]
-    assert [message.headers for message in publish.broker().peek("test_invites", 5)] == [{"trace": "t1"}] * 2
+    assert [message.headers for message in runtime.broker().peek("test_invites", 5)] == [{"trace": "t1"}] * 2
 
     values: list[Any] = [None, 2**70, math.nan, ["x"], "r1"]
 
@@ -206,12 +204,11 @@ def test_middleware_around_publish(invites: Queue[Invite], monkeypatch: pytest.M
 
     with pytest.raises(OSError, match="closed"):
         queue_json_publish(invites, Invite("c"))
-    assert publish.broker().figures("test_invites").ready == 2
-    publish.broker().close()
+    assert runtime.broker().figures("test_invites").ready == 2
+    runtime.broker().close()
 
 
 def test_eventlet_is_refused(invites: Queue[Invite], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publish, "_brokers", {})
     patcher = SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with pytest.raises(PostroomError, match=r"eventlet has replaced Python's threads.*: use gevent or threads"):

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from postroom.queues import registry
+from postroom.runtime import runtime
 
 
 @pytest.fixture(autouse=True)
 def own_registry() -> Iterator[None]:
-    snapshot = registry.Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)

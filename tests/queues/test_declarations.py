@@ -14,7 +14,8 @@ import pytest
 
 from postroom import BatchWorker, Queue, RetryRule, Worker, assign_queue, cron
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
-from postroom.queues import declaring, registry
+from postroom.queues import registry
+from postroom.runtime import runtime
 from tests import forked
 
 
@@ -38,7 +39,7 @@ def test_an_unknown_queue_loads_the_workers_once() -> None:
         loads.append(1)
         Queue("late")
 
-    registry.load_workers = load
+    runtime.current().registry.find_workers_with(load)
     assert registry.queue("late").name == "late"
     with pytest.raises(UnknownQueue):
         registry.queue("later")
@@ -307,8 +308,8 @@ def test_a_module_whose_import_failed_says_the_same_when_it_is_imported_again(
             importlib.import_module("halfway")
 
 
-def test_wrong_declarations_are_kept_where_all_are_to_be_shown(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(declaring, "kept", [])
+def test_wrong_declarations_are_kept_where_all_are_to_be_shown() -> None:
+    runtime.current().registry.collect_errors()
     before = registry.queues()
     good = Queue("good", int)
     bad = Queue("bad", object, max_attempts=0)
@@ -323,7 +324,7 @@ def test_wrong_declarations_are_kept_where_all_are_to_be_shown(monkeypatch: pyte
     assert [queue for queue in registry.queues() if queue not in before] == [good]
     assert bad.name == "bad"
     assert again.payload is str
-    told = [(place.file, str(error)) for error, place in declaring.kept or ()]
+    told = [(place.file, str(error)) for error, place in runtime.current().registry.errors or ()]
     assert {file for file, _ in told} == {__file__}
     assert [text.partition(":")[0].partition(",")[0] for _, text in told] == [
         "queue 'bad'",

@@ -1,23 +1,28 @@
-"""What surrounds a publish and a consume."""
+"""``around_consume``: the order of several functions, and what they see of an exception."""
 
 from collections.abc import Iterator
 
 import pytest
 
-from postroom.queues import middleware
-from postroom.wire.event import Event
+from postroom import Event, around_consume, assign_queue, queue_json_publish
+from postroom.testing.room import Room
 
 
-@pytest.fixture(autouse=True)
-def own_middleware(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(middleware, "around_consumes", [])
-    monkeypatch.setattr(middleware, "_publishing", [])
-
-
-def test_the_first_is_the_outermost() -> None:
+@pytest.fixture
+def said() -> list[str]:
+    """What the worker of the queue "failing" and the middleware have done."""
     said: list[str] = []
 
-    @middleware.around_consume
+    @assign_queue("failing")
+    def fail(event: int) -> None:
+        said.append("worker")
+        raise ValueError("the worker's own")
+
+    return said
+
+
+def test_the_first_is_the_outermost(postroom: Room, said: list[str]) -> None:
+    @around_consume
     def outer(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         said.append("outer in")
         try:
@@ -28,23 +33,20 @@ def test_the_first_is_the_outermost() -> None:
         finally:
             said.append("outer out")
 
-    @middleware.around_consume
+    @around_consume
     def inner(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         said.append("inner in")
         yield
         said.append("not when it raises")
 
-    around = middleware.consuming("q", ())
-    assert around is not None
-    with pytest.raises(ValueError), around:
-        raise ValueError
-    assert said == ["outer in", "inner in", "outer saw it", "outer out"]
+    queue_json_publish("failing", 1)
+    with pytest.raises(ValueError):
+        postroom.drain()
+    assert said == ["outer in", "inner in", "worker", "outer saw it", "outer out"]
 
 
-def test_where_one_cannot_begin_those_before_it_end() -> None:
-    said: list[str] = []
-
-    @middleware.around_consume
+def test_where_one_cannot_begin_those_before_it_end(postroom: Room, said: list[str]) -> None:
+    @around_consume
     def outer(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         said.append("in")
         try:
@@ -52,18 +54,26 @@ def test_where_one_cannot_begin_those_before_it_end() -> None:
         finally:
             said.append("out")
 
-    @middleware.around_consume
+    @around_consume
     def broken(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         raise OSError("no")
         yield
 
+    queue_json_publish("failing", 1)
     with pytest.raises(OSError, match="no"):
-        middleware.consuming("q", ())
+        postroom.drain()
     assert said == ["in", "out"]
 
 
-def test_nothing_around() -> None:
-    assert middleware.consuming("q", ()) is None
-    sent: list[str] = []
-    middleware.surrounded("q", [], lambda: sent.append("once"))
-    assert sent == ["once"]
+def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(postroom: Room, said: list[str]) -> None:
+    @around_consume
+    def swallowing(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
+        try:
+            yield
+        except ValueError:
+            said.append("caught")
+
+    queue_json_publish("failing", 1)
+    with pytest.raises(ValueError, match="the worker's own"):
+        postroom.drain()
+    assert said == ["worker", "caught"]

@@ -12,6 +12,7 @@ from postroom import Queue, Tick, assign_queue, cron
 from postroom.errors import DeclarationError
 from postroom.queues import registry
 from postroom.queues.schedule_times import Schedule
+from postroom.runtime import runtime
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -79,11 +80,11 @@ def test_what_becomes_of_missed_events(every: Any) -> None:
     since = now.replace(minute=3)
 
     def due(missed: str, since: datetime = since, now: datetime = now) -> list[datetime]:
-        registry_before = registry.Snapshot()
+        registry_before = runtime.swap(runtime.current().copy())
         try:
             return declared(every, missed).due(since, now)
         finally:
-            registry_before.restore()
+            runtime.swap(registry_before)
 
     assert due("latest") == quarter[-1:]
     assert due("all") == quarter

@@ -9,14 +9,15 @@ import pytest
 from postroom.errors import UnknownQueue
 from postroom.queues import discovery, registry
 from postroom.queues.queue import Queue
+from postroom.runtime import runtime
 from tests.waiting import PATIENCE
 
 
 @pytest.fixture(autouse=True)
 def _registry() -> Iterator[None]:
-    kept = registry.Snapshot()
+    kept = runtime.swap(runtime.current().copy())
     yield
-    kept.restore()
+    runtime.swap(kept)
 
 
 def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
@@ -30,7 +31,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
         assert go_on.wait(PATIENCE)
         imports.append(Queue("late-one"))
 
-    registry.load_workers = load
+    runtime.current().registry.find_workers_with(load)
     found: list[str] = []
 
     def ask() -> None:
@@ -55,5 +56,5 @@ def test_outside_django_too_an_unknown_name_imports_the_application_of_the_setti
     (tmp_path / "late_shop" / "workers.py").write_text("from postroom import Queue\nQueue('late-orders')\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("POSTROOM_APP", "late_shop")
-    registry.load_workers = discovery.load_configured
+    runtime.current().registry.find_workers_with(discovery.load_configured)
     assert registry.queue("late-orders").name == "late-orders"

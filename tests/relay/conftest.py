@@ -9,8 +9,8 @@ from postroom import Queue, configure
 from postroom.brokers.memory import MemoryBroker
 from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
-from postroom.queues.registry import Snapshot
 from postroom.relay import sources
+from postroom.runtime import runtime
 from tests.database import Database as Server
 
 URL = "memory://drain"
@@ -18,13 +18,13 @@ URL = "memory://drain"
 
 @pytest.fixture
 def broker() -> Iterator[MemoryBroker]:
-    known = Snapshot()
+    known = runtime.swap(runtime.current().copy())
     configure(broker=URL)
     its = MemoryBroker(URL)
     its.reset()
     yield its
     its.reset()
-    known.restore()
+    runtime.swap(known)
     configure()
 
 

@@ -21,8 +21,8 @@ from postroom import (
     queue_json_request,
 )
 from postroom.errors import PostroomError
-from postroom.publish.publish import broker
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.fault_mode import Dealt
@@ -34,9 +34,9 @@ NUMBERS = list(range(40))
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def listed(**options: int) -> tuple[Queue[int], list[int]]:

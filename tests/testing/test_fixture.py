@@ -26,10 +26,8 @@ from postroom import (
 )
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.live import send_event
-from postroom.publish.publish import broker
-from postroom.queues import dead_letter
-from postroom.queues.registry import Snapshot
-from postroom.settings import settings
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker, settings
 from postroom.testing.drain import NotConsumed
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room, open_room
@@ -44,9 +42,9 @@ class Parcel:
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def worker_that(*outcomes: Exception | None, **queue_options: Any) -> tuple[Queue[Parcel], list[Parcel]]:
@@ -180,8 +178,7 @@ def test_a_body_that_is_no_payload_is_buried_and_raised(postroom: Room) -> None:
     assert postroom.drain(raises=False) == Drained(failed=1, buried=1)
 
 
-def test_what_is_given_up_is_told(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_letter, "_functions", [])
+def test_what_is_given_up_is_told(postroom: Room) -> None:
     told = []
 
     @on_buried

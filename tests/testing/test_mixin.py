@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from postroom import Queue, aqueue_json_publish, assign_queue, queue_json_publish
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing import PostroomMixin
 from postroom.testing.drained import Drained
 
@@ -19,7 +19,7 @@ def index(page: dict[str, int]) -> None:
 
 @pytest.fixture(autouse=True)
 def _numbers() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     numbers = Queue("numbers", int)
 
     @assign_queue(numbers)
@@ -32,7 +32,7 @@ def _numbers() -> Iterator[None]:
     assign_queue(pages)(index)
 
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 class NumberTests(PostroomMixin, unittest.TestCase):

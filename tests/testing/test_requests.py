@@ -7,16 +7,16 @@ import pytest
 
 from postroom import Queue, Retry, aqueue_json_request, assign_queue, queue_json_publish, queue_json_request
 from postroom.errors import NoReply, RequestFailed
-from postroom.publish.publish import broker
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 @pytest.fixture

@@ -5,8 +5,9 @@ from decimal import Decimal
 
 import pytest
 
+from postroom.runtime.attempt import current_event, current_events
 from postroom.wire import headers as h
-from postroom.wire.event import Progress, current_event, current_events, event_of
+from postroom.wire.event import Progress, event_of
 from postroom.wire.message import Message, created, new_id
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from postroom import settings
 from postroom.errors import SettingsError, did_you_mean
 
 from .base import Broker
@@ -14,17 +13,22 @@ def connect(
     url: str,
     secrets: str | None = None,
     management: str | None = None,
-    current_url: Callable[[], str] = lambda: settings.settings().broker,
+    current_url: Callable[[], str] | None = None,
+    *,
+    program: str = "python",
+    publish_timeout: float = 5.0,
+    has_database: bool = False,
 ) -> Broker:
     """The broker for ``url``. It connects when it is first used. ``secrets``: the file with its password.
     ``management``: the URL of RabbitMQ's management API. ``current_url``: asked for a newer login when PostgreSQL
-    refuses that of ``url``.
+    refuses that of ``url``. ``program`` names this process to the server. ``has_database``: the application has a
+    database that could be the broker, which errors then suggest.
 
     Raises SettingsError if the URL does not name a broker. A new kind of broker needs a branch here.
     """
     scheme, colon, _ = url.partition(":")
     if not colon or "@" in scheme:
-        raise SettingsError(_no_url(url))
+        raise SettingsError(_no_url(url, has_database))
     if scheme == "sqlite":
         from .sqlite.broker import SQLiteBroker
 
@@ -32,7 +36,7 @@ def connect(
     if scheme in ("amqp", "amqps"):
         from .rabbitmq.broker import RabbitMQBroker
 
-        return RabbitMQBroker(url, secrets, management, settings.program())
+        return RabbitMQBroker(url, secrets, management, program)
     if scheme in ("postgresql", "postgres"):
         try:
             from .postgresql.broker import PostgreSQLBroker
@@ -40,20 +44,25 @@ def connect(
             raise SettingsError(
                 f"a broker on PostgreSQL needs psycopg: pip install 'postroom[postgresql]' ({error})"
             ) from error
-        return PostgreSQLBroker(url, secrets, current_url)
+        return PostgreSQLBroker(url, secrets, current_url, publish_timeout)
     if scheme == "memory":
         from .memory import MemoryBroker
 
         return MemoryBroker(url)
-    known = (*SCHEMES, "database") if settings.framework_database else SCHEMES
+    known = (*SCHEMES, "database") if has_database else SCHEMES
     raise SettingsError(f"the broker URL starts with {scheme!r}{did_you_mean(scheme, known)}")
 
 
-def _no_url(given: str) -> str:
+def may_join_transactions(url: str) -> bool:
+    """Returns whether the broker for ``url`` has ``Broker.transactions``, without importing it."""
+    return url.startswith("postgres")
+
+
+def _no_url(given: str, has_database: bool) -> str:
     from difflib import get_close_matches  # for mistakes only
 
     urls = "sqlite:///postroom.db, postgresql://user@host/database or amqp://user@host/vhost"
-    if settings.framework_database and get_close_matches(given.lower(), ("database", "postgresql"), cutoff=0.5):
+    if has_database and get_close_matches(given.lower(), ("database", "postgresql"), cutoff=0.5):
         return (
             'the setting broker is no URL; did you mean "database"? That is the project\'s own database, if it is '
             f"PostgreSQL. For others write {urls}"

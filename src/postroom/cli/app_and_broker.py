@@ -8,7 +8,8 @@ from typing import Any
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.settings import DJANGO, Settings, override, settings
+from postroom.runtime.runtime import override, settings
+from postroom.settings import DJANGO, Settings
 
 from .main import UsageError
 
@@ -44,7 +45,7 @@ def broker_for(args: Any) -> Broker:
 
         load(current.app)
         current = settings()
-    from postroom.publish.publish import broker
+    from postroom.runtime.runtime import broker
 
     current_broker = broker()
     if current_broker.file is not None:

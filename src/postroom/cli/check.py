@@ -13,7 +13,6 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.brokers.connect import connect
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate import run_checks
 from postroom.operate.formatting import counted, span
@@ -21,7 +20,7 @@ from postroom.operate.import_application import load
 from postroom.operate.run_checks import Measure, Outcome, Status, worst_first
 from postroom.policy.checks import Bounds, Level, State
 from postroom.printable import safe
-from postroom.settings import settings
+from postroom.runtime.runtime import connect, settings
 
 from .app_and_broker import broker_for, settings_for
 from .input import add_seconds, address

@@ -15,7 +15,7 @@ from postroom.live.send import EVENTS, REVOKED
 from postroom.operate.alerts import STREAM
 from postroom.operate.queue_names import check
 from postroom.queues import registry
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 
 from .app_and_broker import broker_for
 

@@ -32,8 +32,7 @@ def run(args: Any) -> None:
     """Serves until SIGTERM or Ctrl-C."""
     app = application_for(args)
     from postroom.operate.import_application import load
-    from postroom.publish.publish import broker
-    from postroom.settings import settings
+    from postroom.runtime.runtime import broker, settings
 
     from .log import log_to_stderr
 

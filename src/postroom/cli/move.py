@@ -6,12 +6,13 @@ Stop the workers of the other broker first. You can interrupt the command and ru
 from pathlib import Path
 from typing import Any
 
-from postroom.brokers.connect import connect
 from postroom.errors import PostroomError
 from postroom.operate.formatting import counted
 from postroom.operate.move import move
 from postroom.printable import safe
-from postroom.settings import names_database, settings, url_of_database
+from postroom.runtime import runtime
+from postroom.runtime.runtime import connect, settings
+from postroom.settings import names_database
 from postroom.url import absolute, masked
 
 from .app_and_broker import broker_for
@@ -29,7 +30,11 @@ def run(args: Any) -> None:
     new = broker_for(args)
     current = settings()
     in_database = names_database(args.source)
-    url = url_of_database(args.source)[0] if in_database else absolute(args.source, str(Path.cwd()))
+    url = (
+        runtime.current().configuration.url_of_database(args.source)[0]
+        if in_database
+        else absolute(args.source, str(Path.cwd()))
+    )
     if url == current.broker:
         raise PostroomError(f"{masked(url)} is the broker in use: --from names the other one")
     old = connect(url, None if in_database or masked(url) != url else current.secrets)

@@ -3,7 +3,8 @@
 import re
 
 from postroom.errors import SettingsError
-from postroom.settings import DJANGO, settings
+from postroom.runtime.runtime import settings
+from postroom.settings import DJANGO
 
 VERBS = {
     "process_queue": "run the workers of queues until SIGTERM",

@@ -1,4 +1,4 @@
-"""``on_buried``: calls the application's functions for events that are buried, and reports crashes to Sentry."""
+"""``on_buried``: calls the application's functions for events that are buried, and the same hooks of extensions."""
 
 import asyncio
 import logging
@@ -39,7 +39,9 @@ class BurialHooks:
     async def call(self, event: Delivery, headers: Headers) -> None:
         """Calls the functions for this event. The headers are those of its dead letter."""
         crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
-        if event.queue not in self.declared.on_buried and not (self.declared.sentry and crashed):
+        declared = self.declared
+        by_header = any(header in headers for header in declared.on_buried_headers)
+        if not (event.queue in declared.on_buried or by_header or (declared.on_crash and crashed)):
             return
         if self._waiting >= MOST_WAITING:
             log.error("%s: on_buried is not called, because %d events wait for it", name(event), self._waiting)

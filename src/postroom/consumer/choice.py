@@ -5,7 +5,6 @@ from typing import Final, Literal
 
 from postroom.errors import DeclarationError, UnknownQueue, did_you_mean
 from postroom.executor.protocol import Declared, QueueDeclaration
-from postroom.queues.queue import STEPS_SUFFIX
 
 log = logging.getLogger("postroom")
 
@@ -36,9 +35,8 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
             if name in declared.without_worker:
                 raise UnknownQueue(f"no worker here for {name}: workers are found {WHERE}")
             raise UnknownQueue(f"no worker is assigned to a queue {name!r}{did_you_mean(name, list(known))}")
-    # A flow does not go far without its steps.
-    with_steps = [each for name in choice for each in (name, name + STEPS_SUFFIX) if each in known]
-    return [known[name] for name in dict.fromkeys(with_steps)]
+    with_companions = [each for name in choice for each in (name, *known[name].companions) if each in known]
+    return [known[name] for name in dict.fromkeys(with_companions)]
 
 
 def in_short(names: list[str]) -> str:

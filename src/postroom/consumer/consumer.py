@@ -15,13 +15,13 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.brokers.base import Broker
-from postroom.brokers.connect import connect
 from postroom.endpoint import serve
 from postroom.errors import DeclarationError, SettingsError
 from postroom.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
 from postroom.log_lines import LogStyle
 from postroom.policy.checks import Bounds
 from postroom.policy.retry import restart_delay
+from postroom.runtime.runtime import connect
 from postroom.url import masked, without_login
 
 from .ask_broker_url import BrokerURL

@@ -9,10 +9,10 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from postroom.brokers.connect import connect
 from postroom.child_processes import handle_signal
 from postroom.executor.executor import declare, see_to_unused_outbox
 from postroom.executor.protocol import Start
+from postroom.runtime.runtime import connect
 
 from .choice import Choice, chosen
 from .inline import InlineConsumer

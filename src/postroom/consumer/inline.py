@@ -12,8 +12,9 @@ from functools import partial
 from typing import Any
 
 from postroom.brokers.base import Broker, Delivery
+from postroom.executor import burial
 from postroom.executor.async_worker import consume_here
-from postroom.executor.consume import QueueRunner, Report, Slot, consume_batch, consume_one
+from postroom.executor.consume import consume_batch, consume_one
 from postroom.executor.protocol import (
     SENT,
     Done,
@@ -23,10 +24,12 @@ from postroom.executor.protocol import (
     Scoreboard,
     new_scoreboard_file,
 )
-from postroom.queues import dead_letter, registry
-from postroom.wire.event import at_work
+from postroom.executor.report import Report
+from postroom.executor.runner import QueueRunner
+from postroom.executor.slot import Slot
+from postroom.queues import registry
 from postroom.wire.headers import marked
-from postroom.wire.message import Headers
+from postroom.wire.message import Headers, Message
 
 from .deliveries import Deliveries
 from .in_flight import InFlightEvent, State
@@ -150,12 +153,13 @@ class InlineConsumer:
         self._changed.set()
 
     async def _on_buried(self, event: Delivery, headers: Headers) -> None:
-        if not dead_letter.listens(event.queue):
+        if not burial.listeners(event.queue, headers):
             return
+        letter = Message(event.message.id, event.message.body, headers, event.message.published)
         called: asyncio.Future[None] = self._loop.create_future()
 
         def call() -> None:
-            self.buried(event, dead_letter.call_functions(event.queue, event.message, headers))
+            self.buried(event, burial.notify(event.queue, letter))
             self._loop.call_soon_threadsafe(called.set_result, None)
 
         self._calls.append(call)
@@ -171,10 +175,13 @@ class InlineConsumer:
 
     def start(self, queue: str) -> Report:
         """Starts the queue's worker. Raises what its start raises."""
-        runner = QueueRunner(registry.assignments()[queue])
-        report = self.reports[queue] = Report(runner, self._scoreboard, self._messages.append)
-        report.errors = self._errors
+        report = Report(self.runner_for(queue), self._scoreboard, self._messages.append, errors=self._errors)
+        self.reports[queue] = report
         return report
+
+    def runner_for(self, queue: str) -> QueueRunner:
+        """Returns a new runner for the queue's worker."""
+        return QueueRunner(registry.assignments()[queue])
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         """Consumes one event or one batch. An async worker gets an event loop of its own, so it cannot be called on a
@@ -190,11 +197,10 @@ class InlineConsumer:
             consume_here(report, items, slot)
         else:
             for item in items:
-                at_work.event, at_work.restart_time_limit = partial(lambda its: its, item), slot.restart
-                at_work.clock = runner.clock
                 consume_one(report, item, slot, True)
         report.flush()
-        runner.tidy()
+        for maintain in runner.maintenance:
+            maintain()
         for outcome in self._messages:
             error = self._errors.pop(outcome.places[0], None)
             self.outcomes.append(([events[place - 1] for place in outcome.places], outcome, error))

@@ -6,9 +6,8 @@ from django.apps import AppConfig, apps
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
-from postroom import settings
-from postroom.queues import declaring, framework, registry
 from postroom.queues.discovery import load_submodule
+from postroom.runtime.runtime import current
 
 from . import database_broker, manage
 from .inbox import Inbox
@@ -28,8 +27,8 @@ def _import(name: str) -> None:
         load_submodule(app.name, name)
 
 
-class Django:
-    """See ``queues.framework.Framework``."""
+class DjangoDatabase:
+    """Implements ``runtime.database.ApplicationDatabase``."""
 
     publish = staticmethod(publish_in_transaction)
     cancel = staticmethod(cancel_in_transaction)
@@ -38,6 +37,7 @@ class Django:
     outboxes = staticmethod(databases)
     open_outbox = staticmethod(opened)
     open_transactions = staticmethod(open_transactions)
+    broker_url = staticmethod(database_broker.url_of)
 
 
 class PostroomConfig(AppConfig):
@@ -50,17 +50,15 @@ class PostroomConfig(AppConfig):
     def __init__(self, name: str, module: ModuleType | None) -> None:
         super().__init__(name, module)
         if manage.reports_wrong_declarations() and not manage.repeats:
-            declaring.kept = []  # before the models, because they may import queues
+            current().registry.collect_errors()  # before the models, because they may import queues
 
     def ready(self) -> None:
         """Raises SettingsError. Exceptions of a ``queues.py`` pass through."""
         from . import checks  # noqa: F401 - registers the system checks
 
-        take_settings()
+        take_settings(DjangoDatabase())
         database_broker.remember_names()
-        settings.framework_database = database_broker.url_of
         connection_created.connect(database_broker.when_connected)
         post_migrate.connect(database_broker.make_tables, sender=self)
-        registry.load_workers = import_workers
-        framework.current = Django()
+        current().registry.find_workers_with(import_workers)
         _import("queues")

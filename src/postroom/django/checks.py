@@ -15,17 +15,17 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
-from postroom.brokers.connect import connect
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.doctor import password_in_url, secrets_file
 from postroom.operate.import_application import what_and_where
 from postroom.operate.outbox import read
 from postroom.policy.checks import unrelayed
-from postroom.queues import declaring, registry
+from postroom.queues import registry
 from postroom.queues.assign import Assignment
 from postroom.queues.discovery import load_submodule
 from postroom.relay.sources import Source
-from postroom.settings import settings
+from postroom.runtime import runtime
+from postroom.runtime.runtime import connect, settings
 from postroom.threads import in_background
 from postroom.wire.decodable import trouble
 
@@ -45,7 +45,10 @@ def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs:
     """Wrong declarations of queues and workers, and workers that cannot be imported."""
     failed = list(_failed_imports(app_configs or apps.get_app_configs()))
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
-    wrong = [Error(str(error), hint=hint, obj=place, id="postroom.E001") for error, place in declaring.kept or ()]
+    wrong = [
+        Error(str(error), hint=hint, obj=place, id="postroom.E001")
+        for error, place in runtime.current().registry.errors or ()
+    ]
     return [*wrong, *failed, *_undecodable(), *_cannot_record()]
 
 

@@ -7,8 +7,7 @@ that uses it. If a transaction is open before ``consume``, it belongs to a test 
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache
+from contextlib import AbstractContextManager, contextmanager
 
 from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
@@ -17,19 +16,27 @@ from django.core.cache import caches
 from django.db import Error, connections
 from django.urls import set_script_prefix
 
-from postroom.queues import dead_letter
-from postroom.queues.middleware import around_consume
+from postroom.queues.middleware import ConsumeMiddleware
+from postroom.runtime.runtime import current
 from postroom.wire.event import Event
 
 log = logging.getLogger("postroom")
 
 
-@cache
 def prepare_for_workers() -> None:
-    """Call it in processes that run workers."""
-    around_consume(with_fresh_connections)
-    dead_letter.around = lambda: contextmanager(with_fresh_connections)("", ())
+    """Prepares a process that runs workers. Call it once."""
+    current().extensions.install(FreshConnections())
     keep_caches()
+
+
+class FreshConnections(ConsumeMiddleware):
+    """Closes stale database connections around each worker, and around each function of ``on_buried``."""
+
+    def __init__(self) -> None:
+        super().__init__(with_fresh_connections)
+
+    def around_burial(self) -> AbstractContextManager[object]:
+        return contextmanager(with_fresh_connections)("", ())
 
 
 def keep_caches() -> None:

@@ -15,11 +15,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
-from postroom import settings
 from postroom.brokers.base import Broker, Place, Transactions
-from postroom.brokers.connect import connect
 from postroom.errors import BrokerError, SettingsError
-from postroom.publish import publish
+from postroom.extensions.django_guard import in_a_test
+from postroom.runtime.runtime import connect, current, override, settings
 from postroom.url import in_namespace
 
 _INSTEAD: Final = {
@@ -47,10 +46,10 @@ def remember_names() -> None:
     _names.update((alias, str(database["NAME"])) for alias, database in connections.settings.items())
 
 
-def url_of(alias: str) -> tuple[str, bool]:
+def url_of(using: str) -> tuple[str, bool]:
     """The broker's URL, and whether the database has another name than in the settings, as in tests. Raises
     SettingsError."""
-    alias = alias or DEFAULT_DB_ALIAS
+    alias = using or DEFAULT_DB_ALIAS
     if alias not in connections:
         raise SettingsError(
             f'the broker "database:{alias}" names no database of DATABASES; there are {", ".join(connections)}'
@@ -99,7 +98,7 @@ def when_connected(connection: Any, **kwargs: Any) -> None:
     if connection.alias == NO_DB_ALIAS:
         _close_elsewhere()
         if _used:
-            publish.disconnect()  # with this connection a database is made, copied or deleted
+            current().disconnect()  # with this connection a database is made, copied or deleted
     else:
         follow()
 
@@ -109,14 +108,14 @@ def follow() -> None:
     for its_alias, where in list(_used.items()):
         if _where(its_alias) != where:
             _used.clear()
-            settings.override()  # tells that settings have changed
+            override()  # tells that settings have changed
 
 
 def transactions_for(its_alias: str, place: Place) -> Transactions | None:
     """What publishes in a transaction on this connection. A connection of the broker's alias always publishes to the
     database that it leads to, also if a thread has settings of its own, or they have changed since it was opened."""
-    transactions = publish.transactions()
-    if transactions is None or its_alias != _alias_for(settings.changes) or transactions.is_at(place):
+    transactions = current().transactions()
+    if transactions is None or its_alias != _alias_for(current().configuration.version) or transactions.is_at(place):
         return transactions
     broker = _elsewhere.get(place)
     if broker is None:
@@ -127,7 +126,7 @@ def transactions_for(its_alias: str, place: Place) -> Transactions | None:
 
 
 def _broker_at(its_alias: str, place: Place) -> Broker:
-    namespace = settings.settings().namespace or ""
+    namespace = settings().namespace or ""
 
     def url() -> str:
         there = {"host": place.host, "port": place.port, "dbname": place.database}
@@ -143,7 +142,7 @@ def _close_elsewhere() -> None:
 
 
 @lru_cache(1)
-def _alias_for(changes: int) -> str | None:
+def _alias_for(version: int) -> str | None:
     """``alias``, as long as the settings stay the same. Reading them is too slow for every publish."""
     return alias()
 
@@ -151,7 +150,7 @@ def _alias_for(changes: int) -> str | None:
 def alias() -> str | None:
     """That of the database which is the broker."""
     try:
-        database = settings.settings().database
+        database = settings().database
     except SettingsError:
         return None  # a system check reports it
     return None if database is None else database.partition(":")[2] or DEFAULT_DB_ALIAS
@@ -162,7 +161,7 @@ def make_tables(using: str, **kwargs: Any) -> None:
     tables of all models and calls this too. So a test database's queues are emptied here."""
     if using != alias():
         return
-    broker = connect(settings.settings().broker)
+    broker = connect(settings().broker)
     try:
         queues = broker.queues()  # the first use makes them
         if _is_test_database(using):
@@ -178,7 +177,7 @@ def _is_test_database(using: str) -> bool:
     scripts for tenants change it too."""
     database = connections[using].settings_dict
     name, configured = str(database["NAME"]), _names.get(using)
-    if not publish.in_a_test() or configured is None or name == configured:
+    if not in_a_test() or configured is None or name == configured:
         return False
     for_tests = database["TEST"]["NAME"] or TEST_DATABASE_PREFIX + configured
     return re.fullmatch(rf"{re.escape(for_tests)}(_\d+)?", name) is not None

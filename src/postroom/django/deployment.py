@@ -8,7 +8,8 @@ from django.apps import apps
 from django.conf import settings as django_settings
 
 from postroom.operate.deploy import Programs
-from postroom.settings import DJANGO, settings
+from postroom.runtime.runtime import settings
+from postroom.settings import DJANGO
 
 from .manage import started_by
 

@@ -71,7 +71,7 @@ _PLAIN_QUEUE = re.compile(r"[0-9a-z_.-]{1,100}")
 
 
 class Inbox:
-    """The inbox of one queue in one database. See ``queues.framework.Inbox``."""
+    """The inbox of one queue in one database. See ``runtime.database.Inbox``."""
 
     def __init__(self, queue: str, using: str | None) -> None:
         """Raises DeclarationError if the database is unknown or not supported."""
@@ -121,7 +121,7 @@ class Inbox:
             )
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
-        """See ``queues.framework.Inbox``. A concurrent duplicate waits until the first one has ended. If it waits too
+        """See ``runtime.database.Inbox``. A concurrent duplicate waits until the first one has ended. If it waits too
         long, or the transaction must run again, raises Retry, which costs no attempt."""
         begun = False
 
@@ -246,7 +246,7 @@ class Inbox:
         )
 
     def tidy(self) -> None:
-        """See ``queues.framework.Inbox``."""
+        """See ``runtime.database.Inbox``."""
         self._cleanup.go_on()
 
 

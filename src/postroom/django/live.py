@@ -27,7 +27,7 @@ from postroom.live.send import revoke, revoke_session
 from postroom.live.token import COOKIE, LIFETIME
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 
 from . import event_progress
 

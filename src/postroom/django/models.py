@@ -39,7 +39,8 @@ class Inbox(models.Model):
 
 
 class Result(models.Model):
-    """What is remembered of a flow, or of one of its steps. The columns are those of ``postroom.results``."""
+    """What is remembered of a flow, or of one of its steps. The columns are those of
+    ``postroom.extensions.results``."""
 
     pk = models.CompositePrimaryKey("queue", "event", "step", "item")
     queue = ExactText(max_length=100)

@@ -18,12 +18,11 @@ from postroom.outbox.database import Database, MissingTables
 from postroom.outbox.dialect import Dialect
 from postroom.outbox.row_count import row_count
 from postroom.outbox.rows import Transaction, insert, insert_cancellation, place_of
-from postroom.publish.publish import broker, publish_now, transactions
-from postroom.queues.middleware import surrounded
+from postroom.publish.publish import publish_now, surrounded
 from postroom.relay import background_relay
 from postroom.relay.drain import publish_rows
 from postroom.relay.sources import Source, set_for_now
-from postroom.settings import publish_timeout
+from postroom.runtime.runtime import broker, current, publish_timeout, transactions
 from postroom.wire.message import Message
 
 from . import database_broker
@@ -244,7 +243,7 @@ def _all_published(queue: str) -> bool:
     publish may."""
     # Our callback of a commit may not have run: another one may publish before it, or fail, so that it never runs.
     for place in [each for each in _written.places if each[1] == queue]:
-        if not background_relay.at_once and not _in_transaction(connections[place[0]]):
+        if current().test_relay is None and not _in_transaction(connections[place[0]]):
             _written.places.discard(place)
             background_relay.of_process.put(*place)
     return background_relay.of_process.settle(queue, publish_timeout())
@@ -252,7 +251,7 @@ def _all_published(queue: str) -> bool:
 
 def _committed(alias: str, queue: str) -> None:
     _written.places.discard((alias, queue))
-    if background_relay.at_once or connections[alias].in_atomic_block:
+    if current().test_relay is not None or connections[alias].in_atomic_block:
         # Inside a test's transaction no other connection sees these rows.
         _publish_here(alias, queue)
     else:

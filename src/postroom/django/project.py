@@ -51,6 +51,6 @@ if not apps.ready and not manage.repeat():
     _set_up()
 if not apps.is_installed("postroom.django"):
     raise SettingsError('"postroom.django" is not in INSTALLED_APPS: add it')
-declaring.raise_kept()
+declaring.raise_collected()
 import_workers()
-declaring.raise_kept()
+declaring.raise_collected()

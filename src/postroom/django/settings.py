@@ -7,13 +7,15 @@ from pathlib import Path
 from django.conf import settings
 
 from postroom.errors import SettingsError, did_you_mean
-from postroom.settings import SETTINGS, use
+from postroom.runtime.database import ApplicationDatabase
+from postroom.runtime.runtime import current
+from postroom.settings import SETTINGS
 
 # Not these two: the application is the project, and the outbox is in DATABASES.
 KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))
 
 
-def take_settings() -> None:
+def take_settings(database: ApplicationDatabase | None = None) -> None:
     """Applies ``POSTROOM``. Relative paths start at BASE_DIR. Raises SettingsError."""
     given = getattr(settings, "POSTROOM", {})
     if not isinstance(given, Mapping):
@@ -21,7 +23,7 @@ def take_settings() -> None:
     for key in given:
         if key not in KEYS:
             raise SettingsError(f"unknown key {key!r} of POSTROOM in settings{did_you_mean(str(key).upper(), KEYS)}")
-    use({**given, **_live(given)}, _base_dir(), "POSTROOM in settings")
+    current().configuration.use({**given, **_live(given)}, _base_dir(), "POSTROOM in settings", database)
 
 
 def _live(given: Mapping[str, object]) -> dict[str, object]:

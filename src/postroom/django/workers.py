@@ -3,7 +3,7 @@
 from django.db import transaction
 
 from postroom.live.outcomes import tell_publishers
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 
 if settings().live_queues is not None:
     tell_publishers(transaction.atomic)

@@ -7,13 +7,17 @@ from collections import deque
 from concurrent.futures import Future
 from functools import partial
 
-from postroom.queues.middleware import consuming
-from postroom.wire.event import in_hand
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.extensions import entered
+from postroom.wire import headers as h
+from postroom.wire.event import event_of
 
-from . import sentry
-from .consume import NOTHING_AROUND, Report, Slot
 from .protocol import SENT, Item
+from .report import Report
+from .slot import Slot
 from .stack import of_task
+
+_NOTHING_AROUND = contextlib.nullcontext()
 
 
 class WorkerTasks:
@@ -80,7 +84,7 @@ class WorkerTasks:
         # The signal's handler runs on the main thread, but only this thread may cancel the task.
         slot.interrupt = lambda: (self._loop.call_soon_threadsafe(task.cancel), None)[1]
         slot.stack = partial(of_task, task)
-        with sentry.isolation(runner.name):
+        with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
             await self._attempt(item, slot)
         slot.vacate()
 
@@ -90,12 +94,12 @@ class WorkerTasks:
         reply: bytes | None = None
         slot.arm(item.place)
         try:
-            event, payload, wants_result = runner.open(item)
-            in_hand.set((event,))
-            with consuming(runner.name, (event,)) or NOTHING_AROUND:
-                returned = await runner.consume(payload)
-            if wants_result:
-                reply = await asyncio.to_thread(runner.hand_on, item, returned)
+            payload, events = runner.open(item), (event_of(runner.name, item),)
+            # A thread that this task has started may outlive it, and must not restart the next event's time limit.
+            attempt = Attempt(runner.name, (item,), events, payload, runner.clock, lambda: None)
+            returned = await runner.call(attempt)
+            if item.headers and h.awaits_result(item.headers):
+                reply = await asyncio.to_thread(runner.hand_on, attempt, returned)
         except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
             error = raised
         why = slot.disarm()

@@ -8,7 +8,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -16,16 +16,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
+from postroom.brokers.connect import may_join_transactions
 from postroom.child_processes import handle_signal, restore_python_path
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import dead_letter, discovery, exception_text, framework, project, registry
+from postroom.queues import discovery, exception_text, project, registry
 from postroom.queues.assign import Assignment
-from postroom.settings import override, settings
+from postroom.runtime.extension import Extension
+from postroom.runtime.runtime import current, override, settings
 from postroom.wire import event
-from postroom.wire.event import at_work
 
-from . import sentry, worker_log
-from .consume import LONGEST, QueueRunner, Report, Slot, consume_batch, consume_one
+from . import burial, worker_log
+from .consume import consume_batch, consume_one
 from .own_thread import OwnThread, or_end
 from .protocol import (
     PROTOCOL,
@@ -55,6 +56,9 @@ from .protocol import (
     Work,
     sender,
 )
+from .report import LONGEST, Report
+from .runner import QueueRunner
+from .slot import Slot
 
 if TYPE_CHECKING:
     from .async_worker import LoopThread, WorkerTasks
@@ -109,8 +113,8 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 
 def see_to_unused_outbox() -> None:
     """Has what waits in the outbox published if the broker is in the same database, which needs no relay."""
-    current = settings()
-    if current.broker.startswith("postgres") and (current.outbox is not None or framework.current is not None):
+    configured = settings()
+    if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
         from postroom.relay.unused_outbox import publish_unused  # the others must start fast
 
         publish_unused()
@@ -138,20 +142,21 @@ def declare(start: Start) -> Declared:
     override(**start.flags)
     discovery.load(start.app)
     refuse_gevent()
-    current = settings()
+    configured, extensions = settings(), current().extensions
     assignments = registry.assignments()
-    for assignment in assignments.values():
-        if assignment.options.once:
-            framework.inbox(assignment.queue.name, assignment.options.using)
+    for name, assignment in assignments.items():
+        for extension in extensions.select(Extension.check, assignment.extensions):
+            extension.check(name)
     return Declared(
         [declaration_of(each) for each in assignments.values()],
-        current.broker,
-        current.secrets,
+        configured.broker,
+        configured.secrets,
         [queue.name for queue in registry.queues() if queue.name not in assignments],
-        [name for name in assignments if dead_letter.listens(name)],
-        sentry.started_sdk() is not None,
-        current.alerts,
+        [name for name in assignments if burial.listeners(name, {})],
+        bool(extensions.select(Extension.on_crash)),
+        configured.alerts,
         project.packages(),
+        sorted(extensions.headers),
     )
 
 
@@ -169,10 +174,6 @@ def refuse_gevent() -> None:
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
     """What a consumer needs to know of a queue and its worker."""
     queue, options = assignment.queue, assignment.options
-    if options.keep_results is not None:
-        from postroom.results import outcomes  # only applications that keep results need it
-
-        dead_letter.with_all_headers[queue.name] = outcomes.buried
     return QueueDeclaration(
         **structs.asdict(options),
         name=queue.name,
@@ -184,6 +185,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         ordered=queue.order is not None,
         schedule=assignment.schedule,
         throttle=queue.throttle,
+        companions=assignment.companions,
     )
 
 
@@ -197,9 +199,7 @@ def _started(inbox: Iterator[Any], send: Callable[[Up], None], log: worker_log.W
     started: dict[str, Started] = {}
     while not isinstance(message := next(inbox), Stop):
         if isinstance(message, CallHooks):
-            if message.crashed:
-                sentry.report_crash(message.queue, message.item)
-            errors = dead_letter.call_functions(message.queue, message.item, message.item.headers)
+            errors = burial.notify(message.queue, message.item, message.crashed)
             send(HooksDone([exception_text.of_start(error) for error in errors]))
             continue
         assert isinstance(message, Serve)
@@ -273,8 +273,7 @@ class Workers:
             numbers = range(first, first + runner.options.concurrency)
             slots = [Slot(scoreboard, number, runner.options.timeout) for number in numbers]
             self._slots += slots
-            report = Report(runner, scoreboard, send)
-            report.waiting, report.measures_memory = self._waiting, recycles
+            report = Report(runner, scoreboard, send, self._waiting, recycles)
             self._reports.append(report)
             if runner.kind == "async":
                 from . import async_worker
@@ -293,10 +292,9 @@ class Workers:
         for threads in self._threads:
             threads.start()
         threading.Thread(target=or_end, args=(self._report,), name="postroom-report", daemon=True).start()
-        event.report_progress = self._note_progress
-        untidy = [runner for runner, _ in self._started if runner.options.once]
-        if untidy:
-            threading.Thread(target=_keep_tidy, args=(untidy,), name="postroom-tidy", daemon=True).start()
+        event.listen_to_progress(self._note_progress)
+        if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
+            threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
     def _report(self) -> None:
         """Sends the outcomes that have waited for 50 ms because the next event takes long, and how far events are."""
@@ -363,12 +361,12 @@ def _short(text: str) -> str:
     return short.encode("utf-8", "backslashreplace").decode()
 
 
-def _keep_tidy(runners: list[QueueRunner]) -> None:
-    """Runs in its own thread, so a slow database delays no event."""
+def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
+    """Calls the extensions' housekeeping on a thread of its own, so that a slow database delays no event."""
     while True:
         time.sleep(1.0)
-        for runner in runners:
-            runner.tidy()
+        for maintain in maintenance:
+            maintain()
 
 
 class WorkerThreads:
@@ -404,7 +402,6 @@ class WorkerThreads:
     def work(self, number: int = 0) -> None:
         """Consumes in this slot, on the calling thread, until ``end``."""
         jobs, report, slot, latest = self._jobs, self._report, self._slots[number], self._latest
-        at_work.event, at_work.restart_time_limit = lambda: latest[number], slot.restart
         while (job := jobs.get()) is not None:
             latest[number] = job
             if isinstance(job, list):

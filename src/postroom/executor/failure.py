@@ -5,7 +5,7 @@ from typing import Final
 
 from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
-from postroom.queues.signals import WENT_ON, Bury, Drop, EventCancelled, NeedsNewerCode, Retry
+from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry
 
 from .main_thread import needs_main_thread
 from .protocol import Failed
@@ -34,7 +34,12 @@ _KINDS: Final = {
 
 
 def failure(
-    queue: str, place: int, error: BaseException, seconds: float, rules: Mapping[type[Exception], RetryRule]
+    queue: str,
+    place: int,
+    error: BaseException,
+    seconds: float,
+    rules: Mapping[type[Exception], RetryRule],
+    checkpointed: bool,
 ) -> Failed:
     """The outcome of an attempt that raised ``error`` after ``seconds``. Reading an exception runs the application's
     code, which may raise as well. Even then there is an outcome."""
@@ -50,9 +55,10 @@ def failure(
             kind = "drop"
         traced = kind in ("failed", "bury", "cancelled") or (kind == "retry" and rule.max_attempts is not None)
         trace = exception_text.of_worker(error) if traced else ""
-        went_on = WENT_ON in vars(error)
         rules_of_its_own = rule.max_attempts, rule.backoff
-        failed = Failed(kind, text, trace, after, seconds, *rules_of_its_own, went_on, queue=queue, places=[place])
+        failed = Failed(
+            kind, text, trace, after, seconds, *rules_of_its_own, checkpointed, queue=queue, places=[place]
+        )
         failed.needs_main_thread = kind == "failed" and needs_main_thread(error)
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above

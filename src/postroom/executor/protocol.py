@@ -66,21 +66,24 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     ordered: bool = False
     schedule: Schedule | None = None
     throttle: Throttle | None = None
+    companions: tuple[str, ...] = ()
 
 
 class Declared(Struct, tag=2, array_like=True):
-    """Up: all queues that have a worker, where the broker is, the names of declared queues without a worker, those
-    whose buried events some function wants, whether the application has started Sentry's SDK, the setting ``alerts``,
-    and the application's own packages."""
+    """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
+
+    An extension wants to know of a new dead letter if its queue is in ``on_buried``, if it has one of
+    ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor."""
 
     queues: list[QueueDeclaration]
     broker: str
     secrets: str | None
     without_worker: list[str] = []
     on_buried: list[str] = []
-    sentry: bool = False
+    on_crash: bool = False
     alerts: str | None = None
     project: list[str] = []
+    on_buried_headers: list[str] = []
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -119,8 +122,8 @@ class Item(Message, array_like=True, gc=False):
 
 
 class CallHooks(Struct, tag=14, array_like=True):
-    """Down, to an executor that serves no queues: call the application's ``on_buried`` functions for this event, and
-    report it to Sentry if it ``crashed`` its executor, which could not do that itself. It answers HooksDone."""
+    """Down, to an executor that serves no queues: call the extensions' ``on_buried`` for this event, and their
+    ``on_crash`` if it ``crashed`` its executor. It answers HooksDone."""
 
     queue: str
     item: Item

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from postroom.log_lines import Lines, LogStyle
 from postroom.queues import registry
-from postroom.wire.event import in_hand
+from postroom.runtime.attempt import current_events
 
 Running = tuple[str, Sequence[str]]
 """A queue, and the ids of its events that run together: one, or those of a batch."""
@@ -123,7 +123,7 @@ class WorkerLog(logging.StreamHandler[Any]):
         return text, {**fields, "logger": record.name}
 
     def _place(self, of_worker: bool) -> Running:
-        events = in_hand.get()
+        events = current_events()
         if events:
             return events[0].queue, [event.id for event in events]
         running = self.running() if of_worker else []

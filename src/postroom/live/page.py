@@ -6,10 +6,9 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from postroom.errors import PostroomError, SettingsError
-from postroom.publish.publish import broker
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.settings import settings
+from postroom.runtime.runtime import broker, settings
 from postroom.threads import apart, start
 
 from .send import EVENTS

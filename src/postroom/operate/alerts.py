@@ -27,7 +27,8 @@ from postroom.brokers.base import Broker, Entry
 from postroom.consumer.shared_log import SharedLog, read_record
 from postroom.errors import BrokerError
 from postroom.policy.checks import Bounds, Level, State
-from postroom.settings import DJANGO, settings
+from postroom.runtime.runtime import settings
+from postroom.settings import DJANGO
 
 from .listing import in_broker
 from .run_checks import Status, problems

@@ -15,9 +15,9 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker, Fate, MissingQueue
 from postroom.errors import BrokerError, PostroomError, WrongPayload
+from postroom.extensions.results.results import results_beside
 from postroom.publish.publish import queue_json_publish
 from postroom.queues.dead_letter import Letter, letter
-from postroom.results.results import results_beside
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.message import Message

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from msgspec import Struct, structs
 
-from postroom.brokers.connect import connect
 from postroom.errors import DeclarationError, SettingsError
 from postroom.policy.checks import State
 from postroom.queues import registry
 from postroom.relay.sources import sources
-from postroom.settings import Settings, settings
+from postroom.runtime.runtime import connect, settings
+from postroom.settings import Settings
 from postroom.url import masked
 
 from .import_application import load

@@ -9,7 +9,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 from postroom.brokers.base import Broker
-from postroom.brokers.connect import connect
 from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import BrokerError, PostroomError
 from postroom.policy.checks import Level, State, letters, unrelayed, working
@@ -17,7 +16,8 @@ from postroom.policy.report import stranger
 from postroom.queues import registry
 from postroom.queues.project import packages
 from postroom.relay.sources import sources
-from postroom.settings import DJANGO, SETTINGS, Settings, settings
+from postroom.runtime.runtime import connect, settings
+from postroom.settings import DJANGO, SETTINGS, Settings
 from postroom.url import masked
 from postroom.wire.decodable import trouble
 

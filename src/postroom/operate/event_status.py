@@ -7,12 +7,13 @@ import msgspec
 from msgspec import Struct
 
 from postroom.brokers.base import MissingQueue
-from postroom.flows.waiting import Waiting
-from postroom.publish.publish import broker, refuse_on_a_loop
+from postroom.extensions.flows.waiting import Waiting
+from postroom.extensions.results import outcomes
+from postroom.extensions.results.results import BEGUN, DEAD, DONE, FAILED, WAITS, Row, results
+from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.results import outcomes
-from postroom.results.results import BEGUN, DEAD, DONE, FAILED, WAITS, Row, results
+from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import may_be_id

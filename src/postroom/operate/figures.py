@@ -6,9 +6,10 @@ from msgspec import Struct, structs
 
 from postroom.errors import BrokerError
 from postroom.policy.report import Running
-from postroom.publish.publish import broker, refuse_on_a_loop
+from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues.queue import Queue
 from postroom.relay.sources import sources
+from postroom.runtime.runtime import broker
 
 from .listing import NOT_MADE, ListedQueue, listing, with_flows
 from .outbox import look

@@ -7,10 +7,10 @@ import msgspec
 from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker
-from postroom.flows.failure import Failure
-from postroom.flows.waiting import NOTIFIED
+from postroom.extensions.flows.failure import Failure
+from postroom.extensions.flows.waiting import NOTIFIED
+from postroom.extensions.results.results import BEGUN, DONE, FAILED, Items, Results, Row, results_of
 from postroom.printable import safe
-from postroom.results.results import BEGUN, DONE, FAILED, Items, Results, Row, results_of
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 

@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.flows.waiting import NOTIFIED, Waiting
+from postroom.extensions.flows.waiting import NOTIFIED, Waiting
+from postroom.extensions.results import results
+from postroom.extensions.results.results import DEAD, DONE, FAILED, RUNS, SLEEPS, WAITS, Results, Row, results_of
 from postroom.printable import safe
 from postroom.queues import registry
 from postroom.queues.queue import STEPS_SUFFIX
-from postroom.results import results
-from postroom.results.results import DEAD, DONE, FAILED, RUNS, SLEEPS, WAITS, Results, Row, results_of
 
 from .formatting import first_line, moment
 

@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker, MissingQueue
 from postroom.errors import PostroomError
+from postroom.extensions.results.outcomes import kept_for
+from postroom.extensions.results.results import results_beside, results_of
 from postroom.queues import registry
-from postroom.results.outcomes import kept_for
-from postroom.results.results import results_beside, results_of
 from postroom.wire.headers import REPLY_TO, unasked
 from postroom.wire.message import Message
 

@@ -8,7 +8,7 @@ from postroom.brokers.base import Broker, Figures
 from postroom.consumer.metrics_records import BOUNDS, Counts
 from postroom.errors import BrokerError
 from postroom.relay.sources import sources
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 
 from . import outbox, run_checks
 from .history import History

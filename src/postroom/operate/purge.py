@@ -1,8 +1,8 @@
 """Deletes events that wait, and what flows remember of them. All functions raise BrokerError."""
 
 from postroom.brokers.base import Broker
-from postroom.flows.cancelling import also_cancel
-from postroom.results.results import DEAD, SLEEPS, WAITS, results_beside
+from postroom.extensions.flows.cancelling import also_cancel
+from postroom.extensions.results.results import DEAD, SLEEPS, WAITS, results_beside
 
 
 def cancel(broker: Broker, queue: str, event_id: str) -> bool | None:

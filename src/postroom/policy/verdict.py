@@ -68,8 +68,7 @@ class FailedAttempt(Struct):
     - ``expired``: it was not started, because it is no longer worth doing
 
     ``max_attempts`` and ``backoff``: those of the signal, or of the worker's rule for this exception, if it has one.
-    ``went_on``: whether the event is a flow that has finished a step since its last failure. Its failures before that
-    do not count.
+    ``checkpointed``: the attempt has stored progress, so earlier failures no longer count.
     """
 
     kind: str
@@ -79,13 +78,13 @@ class FailedAttempt(Struct):
     seconds: float
     max_attempts: int | None = None
     backoff: float | None = None
-    went_on: bool = False
+    checkpointed: bool = False
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
     """The verdict on an event that was not consumed."""
     kind, error, traceback, after = failed.kind, failed.error, failed.traceback, failed.after
-    if failed.went_on:
+    if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
     headers = message.headers
     if kind in ("drop", "expired", "cancelled"):

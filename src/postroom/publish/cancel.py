@@ -1,16 +1,17 @@
 """Takes events back that were published."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from postroom.errors import PostroomError
-from postroom.queues import framework, registry
+from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.queues.signals import Retry
+from postroom.runtime.extension import CancelRequest, Extension
+from postroom.runtime.runtime import broker, current, transactions
 from postroom.wire import headers
 from postroom.wire.message import may_be_id
 
-from .publish import broker, headers_of, message_of, refuse_on_a_loop, send, transactions
+from .publish import headers_of, message_of, refuse_on_a_loop, send
 
 
 def cancel_event(
@@ -36,27 +37,23 @@ def cancel_event(
     declared = registry.queue(queue)
     if not may_be_id(declared.name, event_id):
         return False
-    if connection is not None:
+    request = CancelRequest(declared.name, event_id, running, connection)
+    assignment = registry.assignment(declared.name)
+    names = current().extensions.for_unknown_workers if assignment is None else assignment.extensions
+    cancel: Callable[[], bool | None] = partial(_cancel, request)
+    for extension in reversed(current().extensions.select(Extension.cancel, names)):
+        cancel = partial(extension.cancel, request, cancel)
+    return cancel()
+
+
+def _cancel(request: CancelRequest) -> bool | None:
+    queue, event_id, running = request.queue, request.event_id, request.running
+    if request.connection is not None:
         from postroom.outbox.connection import write_cancellation  # only programs with an outbox need this
 
-        write_cancellation(connection, declared.name, event_id, running, transactions)
-        return None if cancel_flow is None else cancel_flow(declared.name, event_id, None, connection)
-    assignment = registry.assignment(declared.name)
-    if running or assignment is None or not assignment.options.once:
-        cancelled = _cancel(declared.name, event_id, running)
-        return cancelled if cancel_flow is None else cancel_flow(declared.name, event_id, cancelled, None)
-    inbox = framework.inbox(declared.name, assignment.options.using)
-    inbox.start()
-
-    def recorded(fresh: list[int]) -> bool:
-        if fresh:
-            _cancel(declared.name, event_id, False)  # in this transaction, so that both happen or neither
-        return bool(fresh)
-
-    try:
-        return bool(inbox.recording([event_id], recorded))
-    except Retry as error:
-        raise PostroomError(f"{declared.name} {event_id} cannot be cancelled now, try again: {error}") from error
+        write_cancellation(request.connection, queue, event_id, running, transactions)
+        return None
+    return (current().database or broker()).cancel(queue, event_id, running)
 
 
 async def apublish_cancellation(queue: Queue[Any] | str, payload: Any, event_id: str) -> None:
@@ -67,14 +64,3 @@ async def apublish_cancellation(queue: Queue[Any] | str, payload: Any, event_id:
     declared = registry.queue(queue)
     message = message_of(declared, payload, event_id, {**headers_of(declared, None), headers.CANCELS: True})
     await asyncio.to_thread(send, declared.name, [message], 0, True, None, None)
-
-
-cancel_flow: Callable[[str, str, bool | None, Any], bool | None] | None = None
-"""Called with the queue, the event's id, what has become of the event, and the caller's connection. It returns what
-has become of the event too. Flows set it."""
-
-
-def _cancel(queue: str, event_id: str, running: bool) -> bool | None:
-    if framework.current is not None:
-        return framework.current.cancel(queue, event_id, running)
-    return broker().cancel(queue, event_id, running)

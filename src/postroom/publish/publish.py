@@ -3,19 +3,17 @@
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from threading import TIMEOUT_MAX
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from postroom import settings
-from postroom.brokers.base import WINDOW, Broker, Transactions, is_stream
-from postroom.brokers.connect import connect
-from postroom.errors import NotPublished, PostroomError, PublishUnknown, SettingsError, WrongPayload
-from postroom.queues import framework, registry
-from postroom.queues.middleware import surrounded
+from postroom.brokers.base import WINDOW, is_stream
+from postroom.errors import PostroomError, PublishUnknown, WrongPayload
+from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.threads import apart, serving, start
-from postroom.url import masked
+from postroom.runtime.extension import Extension
+from postroom.runtime.extensions import entered
+from postroom.runtime.runtime import current, transactions
+from postroom.threads import serving, start
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
 
@@ -23,9 +21,6 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta  # a process that only publishes does not need them
 
 P = TypeVar("P")
-
-IMPORTED_WITHIN = 5.0
-"""Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter."""
 
 LONGEST_DELAY = 365 * 86400.0
 
@@ -263,10 +258,10 @@ def send(
         from postroom.outbox import connection as connections  # only programs with an outbox need this
 
         surrounded(queue, messages, lambda: connections.write(connection, queue, messages, delay, transactions))
-        if written is not None:
-            written(queue, messages)
-    elif outbox and framework.current is not None:
-        framework.current.publish(queue, messages, delay, using)
+        if (test_relay := current().test_relay) is not None:
+            test_relay(queue, messages)
+    elif outbox and (database := current().database) is not None:
+        database.publish(queue, messages, delay, using)
     elif using is not None:
         raise PostroomError(
             "using= names a database of Django's; elsewhere hand over the connection: connection=…"
@@ -291,118 +286,20 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
     if is_stream(queue):
         now = time.time()
         messages = [Message(each.id, each.body, each.headers, now) for each in messages]
-    target, whole = broker_for(messages)
+    target, whole = current().broker_for(messages)
     seconds = whole if len(messages) > WINDOW else max(whole - waited, whole / 10)
     target.publish(queue, messages, delay, seconds)
 
 
-written: Callable[[str, Sequence[Message]], None] | None = None
-"""Called with what is written to an outbox by ``connection=``. In tests it plays the relay."""
-
-
-# The broker of this process.
-
-_brokers: dict[int, tuple[Broker, float]] = {}
-"""By ``settings.changes``: the broker, and the seconds that a publish may take."""
-
-
-def broker() -> Broker:
-    """The broker of the settings in force, which connects when it is first used. Raises SettingsError."""
-    return broker_for(())[0]
-
-
-def transactions() -> Transactions | None:
-    """What publishes in transactions without an outbox. None if the broker in force cannot, or if a test must not use
-    it."""
-    global _only_outbox
-    made = _brokers.get(settings.changes)
-    if made is None and settings.changes != _only_outbox:
-        with suppress(SettingsError):  # raised where the outbox is emptied
-            if settings.settings().broker.startswith("postgres"):  # the others need not be imported now
-                made = broker_for(())
-    if made is None:
-        _only_outbox = settings.changes
-        return None
-    return made[0].transactions
-
-
-_only_outbox = -1
-"""The ``settings.changes`` for which ``transactions`` has found nothing."""
-
-
-def broker_for(messages: Sequence[Message]) -> tuple[Broker, float]:
-    """The broker, and the seconds that a publish may take. Raises NotPublished if there is none for these messages in
-    time."""
-    return _brokers.get(settings.changes) or _make(settings.changes, messages)
-
-
-def _make(number: int, messages: Sequence[Message]) -> tuple[Broker, float]:
-    timeout = settings.publish_timeout()
-    seconds = max(timeout, IMPORTED_WITHIN)
-    try:
-        # This imports modules. If a signal handler interrupted that, and published, it would find half of a module.
-        made = apart(_connect, "postroom-imports", seconds if messages else TIMEOUT_MAX), timeout
-    except TimeoutError:
-        raise NotPublished(
-            f"{len(messages)} events not published: Postroom could not import the broker's modules within "
-            f"{seconds:g} s. Either this machine is overloaded, or a signal handler publishes while it interrupts an "
-            "import: publish again later",
-            [message.id for message in messages],
-        ) from None
-    # No lock, for a signal handler may publish right here. If two are made, one is dropped, and has opened nothing.
-    made = _brokers.setdefault(number, made)
-    for earlier in [each for each in list(_brokers) if each < number]:
-        old = _brokers.pop(earlier, None)
-        if old is not None:
-            old[0].close()
-    return made
-
-
-def disconnect() -> None:
-    """Closes all connections to the broker. What comes next connects again."""
-    for made, _ in list(_brokers.values()):
-        made.close()
-
-
-def _connect() -> Broker:
-    current = settings.settings()
-    made = connect(current.broker, current.secrets, current.management)
-    _check_framework(current, made.other_processes)
-    return made
-
-
-_tested = False
-
-
-def _check_framework(current: settings.Settings, real: bool) -> None:
-    """Raises SettingsError under eventlet; in a Django project without the app ``postroom.django``; and if one of
-    Django's tests would publish to a ``real`` broker, where the next worker would do the work."""
-    patcher = sys.modules.get("eventlet.patcher")
-    if patcher is not None and patcher.is_monkey_patched("thread"):
-        raise SettingsError(
-            "eventlet has replaced Python's threads, and Postroom cannot publish without them: use gevent or threads"
-        )
-    apps = getattr(sys.modules.get("django.apps"), "apps", None)
-    if apps is None or not apps.ready:
+def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
+    """Calls ``send`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has added a
+    header that no broker would carry."""
+    extensions = current().extensions.select(Extension.around_publish)
+    if not extensions:
+        send()
         return
-    source = current.sources["broker"]
-    if not apps.is_installed("postroom.django"):
-        if source == "default" or hasattr(sys.modules["django.conf"].settings, "POSTROOM"):
-            raise SettingsError(
-                '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your transactions '
-                "would count for nothing"
-            )
-        return
-    if real and not current.for_tests and in_a_test() and not source.startswith(("environment", "flag")):
-        raise SettingsError(
-            f"this test would use the broker of the settings, {masked(current.broker)}: give it queues in memory by "
-            "PostroomMixin or the fixture postroom, or name a broker for tests in the variable POSTROOM_BROKER"
-        )
-
-
-def in_a_test() -> bool:
-    """Since ``setup_test_environment``, which Django's runner and pytest-django call; after its end too, when threads
-    may still have what a test has committed."""
-    global _tested
-    _tested = _tested or hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
-    return _tested
+    messages = list(messages)
+    with entered([partial(each.around_publish, queue, messages) for each in extensions]):
+        for message in messages:
+            check_headers(queue, message.headers)
+        send()

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from postroom.errors import NoReply, PostroomError
 from postroom.queues import registry
-from postroom.queues.middleware import surrounded
 from postroom.queues.queue import Queue
+from postroom.runtime.runtime import current
 from postroom.threads import ServiceThread, gate, serving
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Message
 from postroom.wire.reply import Reply, returned
 
-from .publish import broker_for, headers_of, message_of, refuse_on_a_loop
+from .publish import headers_of, message_of, refuse_on_a_loop, surrounded
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # only requests need it
@@ -42,7 +42,9 @@ def queue_json_request(
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     declared, message = _request(queue, payload, timeout, urgent, headers)
-    broker_for([message])  # first: a signal handler that publishes during the next import could not import it
+    current().broker_for(
+        [message]
+    )  # first: a signal handler that publishes during the next import could not import it
     from concurrent.futures import Future
 
     until = time.monotonic() + timeout
@@ -103,7 +105,7 @@ def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]
     """Publishes a request at once, also in a transaction: its reply cannot be awaited before the commit."""
     if serving():
         raise PostroomError(f"a destructor cannot wait for the reply to a request of queue {queue!r}")
-    broker, longest = broker_for([message])
+    broker, longest = current().broker_for([message])
     surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, longest), reply))
 
 

@@ -8,10 +8,11 @@ from typing import Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
 from msgspec import Struct
 
 from postroom.errors import DeclarationError
+from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec, name_of
 
 from .declaring import Place, declares, expect, here, refuse
-from .queue import Queue, declared
+from .queue import Queue
 from .retry_rule import RetryRule, check_rules
 from .schedule_times import Missed, Schedule, Tick, schedule_of
 from .worker import BatchWorker, Worker
@@ -41,7 +42,8 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class Assignment(Struct, frozen=True):
-    """A worker and how it is run."""
+    """A worker and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
+    queues that a consumer of this one serves too."""
 
     queue: Queue[Any]
     target: Any
@@ -50,15 +52,13 @@ class Assignment(Struct, frozen=True):
     retry_rules: Mapping[type[Exception], RetryRule]
     place: Place
     schedule: Schedule | None = None
+    extensions: tuple[str, ...] = ()
+    companions: tuple[str, ...] = ()
 
     @property
     def where(self) -> str:
         """The worker's full name, for messages."""
         return f"{self.target.__module__}.{self.target.__qualname__}"
-
-
-assigned: dict[str, Assignment] = {}
-"""By the queue's name. To be read through the registry."""
 
 
 class _OtherOptions(Options, frozen=True, kw_only=True):
@@ -127,10 +127,13 @@ class AssignQueue(_OtherOptions, frozen=True):
 
     def __call__(self, target: W) -> W:
         """Registers the worker, and returns it."""
+        return self._register(target)
+
+    def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
         place = here()
         if isinstance(self.queue, Queue | str):
             try:
-                _add(_assignment(self, target, place))
+                _add(_assignment(self, target, place, extensions, companions))
             except DeclarationError as error:
                 refuse(error, place)
         return target
@@ -139,7 +142,9 @@ class AssignQueue(_OtherOptions, frozen=True):
 assign_queue = declares("assign_queue")(AssignQueue)
 
 
-def _assignment(given: AssignQueue, target: Any, place: Place) -> Assignment:
+def _assignment(
+    given: AssignQueue, target: Any, place: Place, extensions: tuple[str, ...], companions: tuple[str, ...]
+) -> Assignment:
     kind = _kind(target)
     queue = _queue_for(given.queue, target, kind)
     _check(queue.name, kind, given)
@@ -162,7 +167,11 @@ def _assignment(given: AssignQueue, target: Any, place: Place) -> Assignment:
         )
     options = Options(**{name: getattr(given, name) for name in Options.__struct_fields__})
     schedule = None if given.every is None else _schedule(queue, given.every, given.missed)
-    return Assignment(queue, target, kind, options, rules, place, schedule)
+    if options.once:
+        extensions += ("once",)
+    if options.keep_results is not None:
+        extensions += ("results",)
+    return Assignment(queue, target, kind, options, rules, place, schedule, extensions, companions)
 
 
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
@@ -182,6 +191,7 @@ def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", mi
 
 def _add(assignment: Assignment) -> None:
     name = assignment.queue.name
+    assigned = current().registry.assignments
     known = assigned.get(name)
     if known is not None and known.place.stands_beside(assignment.place):
         raise DeclarationError(
@@ -246,7 +256,7 @@ def _check_arguments(called: Any, *event: None) -> None:
 def _queue_for(queue: Queue[Any] | str, target: Any, kind: str) -> Queue[Any]:
     """The declared queue; a name alone declares it. Its payload type and the worker's must agree."""
     wanted = _payload_type(target, kind)
-    known = declared.get(queue) if isinstance(queue, str) else queue
+    known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if known is None or (isinstance(queue, str) and not known.place.stands_beside(here())):
         return Queue(str(queue), wanted)
     if known.payload is Any:

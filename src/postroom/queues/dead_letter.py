@@ -2,14 +2,13 @@
 
 import inspect
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from contextvars import copy_context
-from functools import partial
 from typing import Any
 
 from msgspec import Struct, structs
 
 from postroom.errors import DeclarationError
+from postroom.runtime.extension import Extension
+from postroom.runtime.runtime import current
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.message import Headers, Message
@@ -68,10 +67,6 @@ def letter(message: Message, headers: Headers) -> Letter:
 
 OnBuried = Callable[[DeadLetter], None]
 
-_functions: list[OnBuried] = []
-around: Callable[[], AbstractContextManager[None]] = nullcontext
-"""The functions are called in such a context. Django closes old database connections there."""
-
 
 def on_buried(function: OnBuried) -> OnBuried:
     """Decorates a function that is called with each event that is given up, of all queues. Declare it where the
@@ -83,37 +78,17 @@ def on_buried(function: OnBuried) -> OnBuried:
     """
     if inspect.iscoroutinefunction(function):
         raise DeclarationError(f"@on_buried takes a plain function, and {function.__name__} is async")
-    _functions.append(function)
+    current().extensions.install(_BurialListener(function))
     return function
 
 
-with_all_headers: dict[str, Callable[[DeadLetter, Headers], None]] = {}
-"""Functions of Postroom's own, which also get all headers of the dead letter. By queue; "" is for all queues."""
+class _BurialListener(Extension):
+    def __init__(self, function: OnBuried) -> None:
+        self._function = function
 
-
-def listens(queue: str) -> bool:
-    """Whether any function is registered for the events of this queue."""
-    return bool(_functions or with_all_headers.keys() & {"", queue})
-
-
-def call_functions(queue: str, message: Message, headers: Headers) -> list[BaseException]:
-    """Calls the functions that are registered with ``on_buried``. Returns what they raised. The headers are those of
-    the dead letter."""
-    own = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
-    traceback = h.text(headers, h.TRACEBACK)
-    known = structs.asdict(letter(message, headers))
-    dead = DeadLetter(**known, queue=queue, body=message.body, headers=own, traceback=traceback)
-    errors: list[BaseException] = []
-    calls = [partial(function, dead) for function in _functions]
-    calls += [partial(with_all_headers[each], dead, headers) for each in ("", queue) if each in with_all_headers]
-    for call in calls:
-        try:
-            copy_context().run(_call, call)
-        except BaseException as error:  # noqa: BLE001 - the other functions are called too
-            errors.append(error)
-    return errors
-
-
-def _call(function: Callable[[], None]) -> None:
-    with around():
-        function()
+    def on_buried(self, queue: str, message: Message) -> None:
+        headers = message.headers
+        own = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
+        known = structs.asdict(letter(message, headers))
+        traceback = h.text(headers, h.TRACEBACK)
+        self._function(DeadLetter(**known, queue=queue, body=message.body, headers=own, traceback=traceback))

@@ -11,8 +11,9 @@ from typing import Any, Final, TypeVar, cast
 from msgspec import Struct
 
 from postroom.errors import DeclarationError
+from postroom.runtime.runtime import current
 
-_DECLARE: Final = ("postroom.queues.", "postroom.flows.")
+_DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.")
 
 
 class Place(Struct, frozen=True, eq=False):
@@ -85,18 +86,15 @@ def declares(what: str) -> Callable[[F], F]:
     return decorate
 
 
-kept: list[tuple[DeclarationError, Place]] | None = None
-"""If a process sets a list here, declarations that cannot work do not raise: it shows them all and then ends."""
-
-
 def refuse(error: DeclarationError, place: Place) -> None:
-    """Raises the error, or keeps it."""
-    if kept is None:
+    """Raises the error, or stores it if this process collects wrong declarations."""
+    errors = current().registry.errors
+    if errors is None:
         raise error
-    kept.append((error, place))
+    errors.append((error, place))
 
 
-def raise_kept() -> None:
-    """Raises the first error that was kept, if there is any."""
-    for error, _ in kept or ():
+def raise_collected() -> None:
+    """Raises the first error that was collected, if there is any."""
+    for error, _ in current().registry.errors or ():
         raise error

@@ -6,7 +6,8 @@ import pkgutil
 from types import ModuleType
 
 from postroom.errors import DeclarationError
-from postroom.settings import DJANGO, settings
+from postroom.runtime.runtime import settings
+from postroom.settings import DJANGO
 
 
 def load(app: str) -> ModuleType:

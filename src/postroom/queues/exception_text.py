@@ -12,7 +12,9 @@ MOST_ERROR: Final = 1000
 MOST_TRACEBACK: Final = 16_384
 
 _OURS: Final = os.path.dirname(os.path.dirname(__file__))  # noqa: PTH120
-_AROUND_WORKERS: Final = tuple(f"{_OURS}/{part}" for part in ("executor/", "flows/", "results/", "django/inbox.py"))
+_AROUND_WORKERS: Final = tuple(
+    f"{_OURS}/{part}" for part in ("executor/", "extensions/", "queues/middleware.py", "django/inbox.py")
+)
 
 
 def sentence(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""What surrounds every publish and every consume: plain generator functions that yield once.
+"""``around_consume`` and ``around_publish``: the application's middleware, as generator functions that yield once.
 
     @around_consume
     def timed(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
@@ -6,64 +6,67 @@
         yield
         log(queue, monotonic() - start)
 
-What ``consume`` raises is raised at the ``yield``. The first registered is the outermost.
+Each decorator installs an extension. The first one that is installed is the outermost.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TypeVar
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import current
 from postroom.wire.event import Event
-from postroom.wire.message import Message, check_headers
-
-from . import tracing
+from postroom.wire.message import Message
 
 AroundConsume = Callable[[str, tuple[Event, ...]], Iterator[None]]
 AroundPublish = Callable[[str, list[Message]], Iterator[None]]
-T = TypeVar("T")
-
-around_consumes: list[Callable[[str, tuple[Event, ...]], AbstractContextManager[None]]] = []
-"""Those of ``around_consume``. While it is empty, the executor does not call ``consuming`` for each event."""
-
-_publishing: list[Callable[[str, list[Message]], AbstractContextManager[None]]] = []
 
 
 def around_consume(function: AroundConsume) -> AroundConsume:
-    """Runs ``function(queue, events)`` around every consume in this process; a batch is one consume."""
-    around_consumes.append(contextmanager(function))
+    """Runs ``function(queue, events)`` around every consume in this process; a batch is one consume. What the worker
+    raises is raised at the ``yield``. Declare it before workers start, as when their module is imported."""
+    current().extensions.install(ConsumeMiddleware(function))
     return function
 
 
 def around_publish(function: AroundPublish) -> AroundPublish:
     """Runs ``function(queue, messages)`` around every publish in this process. It may add headers."""
-    _publishing.append(contextmanager(function))
+    current().extensions.install(_PublishMiddleware(function))
     return function
 
 
-def consuming(queue: str, events: tuple[Event, ...]) -> AbstractContextManager[object] | None:
-    """All that surrounds a consume, or None if nothing does."""
-    around = [tracing.consuming, *around_consumes] if tracing.in_use() else around_consumes
-    return _entered(around, queue, events) if around else None
+class ConsumeMiddleware(Extension):
+    """Wraps every worker in a generator function."""
+
+    def __init__(self, function: AroundConsume) -> None:
+        self._enter = contextmanager(function)
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """If the function catches the exception of a synchronous worker, the attempt fails all the same. That of an
+        async worker is then ignored."""
+        enter = self._enter
+
+        def surrounded(attempt: Attempt) -> Any:
+            with enter(queue, attempt.events):
+                try:
+                    return handler(attempt)
+                except BaseException as error:
+                    caught = error
+                    raise
+            raise caught
+
+        async def surrounded_async(attempt: Attempt) -> Any:
+            with enter(queue, attempt.events):
+                return await handler(attempt)
+
+        return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
 
 
-def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
-    """Calls ``send``, inside all that surrounds a publish. Raises PostroomError for headers that were added there and
-    that no broker would carry."""
-    around = [tracing.publishing, *_publishing] if tracing.in_use() else _publishing
-    entered = _entered(around, queue, list(messages)) if around else None
-    if entered is None:
-        send()
-    else:
-        with entered:
-            for message in messages:
-                check_headers(queue, message.headers)
-            send()
+class _PublishMiddleware(Extension):
+    def __init__(self, function: AroundPublish) -> None:
+        self._enter = contextmanager(function)
 
-
-def _entered(around: list[Callable[[str, T], AbstractContextManager[None]]], queue: str, what: T) -> ExitStack | None:
-    """Enters all of them. Where one raises, those before it are left in order; None if one of them swallows that."""
-    with ExitStack() as stack:
-        for enter in around:
-            stack.enter_context(enter(queue, what))
-        return stack.pop_all()
-    return None
+    def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
+        return self._enter(queue, messages)

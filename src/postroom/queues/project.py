@@ -6,7 +6,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from .assign import assigned
+from . import registry
 
 MOST: Final = 100
 _OF_ALL: Final = {"postroom", "__main__", "sitecustomize", "usercustomize"}
@@ -20,7 +20,7 @@ def packages() -> list[str]:
     All processes of a project have some of them in common, on all machines and through deploys. Two projects usually
     have none. Empty if there are too many to compare.
     """
-    workers = {assignment.target.__module__.partition(".")[0] for assignment in assigned.copy().values()}
+    workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
     names = sorted((workers | own) - _OF_ALL)
     return names if len(names) <= MOST else []
@@ -28,7 +28,7 @@ def packages() -> list[str]:
 
 def is_own(package: str) -> bool:
     """Whether this top-level package or module belongs to the application, and is imported."""
-    workers = {assignment.target.__module__.partition(".")[0] for assignment in assigned.copy().values()}
+    workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     module = sys.modules.get(package)
     return package not in _OF_ALL and module is not None and (package in workers or _is_own(module))
 

@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, get_type_hin
 from msgspec import Struct
 
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
+from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec
 from postroom.wire.message import MOST_BODY
 
@@ -20,8 +21,6 @@ STEPS_SUFFIX: Final = ".steps"
 LONGEST_KEY: Final = 255
 """Bytes in UTF-8. A longer key is replaced by its hash."""
 
-declared: "dict[str, Queue[Any]]" = {}
-"""By name. To be read through the registry."""
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 _RATE: Final = re.compile(r"(\d+)/(s|m|h|d)")
@@ -133,6 +132,7 @@ class Queue(Generic[P]):
                     f"queue {name!r} has order_by, which runs every event of a key, one at a time: "
                     "leave out limit, rate and unique_by"
                 )
+            declared = current().registry.queues
             known = declared.get(name)
             if known is not None and known.place.stands_beside(self.place):
                 raise DeclarationError(

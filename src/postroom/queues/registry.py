@@ -1,83 +1,43 @@
-"""The one list of queues and workers, filled by their declarations. Every other part reads it."""
+"""Looks up the declared queues and their workers."""
 
-import threading
-from collections.abc import Callable
 from typing import Any
 
 from postroom.errors import UnknownQueue, did_you_mean
+from postroom.runtime.runtime import current
 
-from . import assign, discovery
 from .assign import Assignment
-from .queue import Queue, declared
-
-load_workers: Callable[[], None] | None = discovery.load_configured
-"""Imports the application's workers when a queue's name is not known. A framework sets another one."""
-_loading = threading.RLock()
+from .queue import Queue
 
 
 def queue(name: Queue[Any] | str) -> Queue[Any]:
-    """The queue of this name, or the one that is given. Where a name is unknown the application's workers are
-    imported, once: they may declare it. Raises UnknownQueue, naming the closest."""
+    """Returns the queue of this name, or the queue that is given. If the name is unknown, the application's workers
+    are imported first, because they may declare it. Raises UnknownQueue, which names the closest match."""
     if isinstance(name, Queue):
         return name
     if not isinstance(name, str):
         raise UnknownQueue(f"{name!r} is no queue: give a Queue, or the name of one")
-    if name not in declared:
-        _import_workers()
-    known = declared.get(name)
+    registry = current().registry
+    if name not in registry.queues:
+        registry.import_workers()
+    known: Queue[Any] | None = registry.queues.get(name)
     if known is None:
-        raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(declared))}")
+        raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(registry.queues))}")
     return known
 
 
 def assignment(queue: str) -> Assignment | None:
-    """The worker of this queue. Where there is none, the application's workers are imported, once."""
-    if queue not in assign.assigned:
-        _import_workers()
-    return assign.assigned.get(queue)
-
-
-def _import_workers() -> None:
-    global load_workers
-    if load_workers is None:
-        return
-    # Re-entrant: what is imported may ask too. Another thread waits until the import is through.
-    with _loading:
-        if load_workers not in (None, _being_loaded):
-            load, load_workers = load_workers, _being_loaded
-            try:
-                load()
-            except BaseException:
-                load_workers = load
-                raise
-            load_workers = None
-
-
-def _being_loaded() -> None:
-    """Stands for the import while it runs: the importing thread itself finds nothing more."""
+    """Returns the worker of this queue. If none is known, the application's workers are imported first."""
+    registry = current().registry
+    if queue not in registry.assignments:
+        registry.import_workers()
+    return registry.assignments.get(queue)
 
 
 def queues() -> list[Queue[Any]]:
-    """All declared queues, by name."""
-    return [declared[name] for name in sorted(declared)]
+    """Returns all declared queues, sorted by name."""
+    return [queue for _, queue in sorted(current().registry.queues.items())]
 
 
 def assignments() -> dict[str, Assignment]:
-    """The workers that are imported already, by the name of their queue."""
-    return dict(sorted(assign.assigned.items()))
-
-
-class Snapshot:
-    """The registry as it stands, to be put back: for tests that declare queues of their own."""
-
-    def __init__(self) -> None:
-        self._kept = dict(declared), dict(assign.assigned), load_workers
-
-    def restore(self) -> None:
-        """Puts it back."""
-        global load_workers
-        queues, assignments, load_workers = self._kept
-        declared.clear()
-        declared.update(queues)
-        assign.assigned.clear()
-        assign.assigned.update(assignments)
+    """Returns the workers that are imported already, by the name of their queue."""
+    return dict(sorted(current().registry.assignments.items()))

@@ -1,8 +1,5 @@
 """What a worker can raise to say what happens to an event."""
 
-WENT_ON = "_postroom_went_on"
-"""An attribute of exceptions that end an attempt of a flow, if it has finished a step in this attempt."""
-
 
 class Signal(Exception):
     """The base class of the four. ``reason`` is for people."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from postroom.brokers import exit_hooks, fork_hooks
 from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
-from postroom.queues import framework
+from postroom.runtime.runtime import current
 from postroom.threads import Gate, ServiceThread, gate, new_lock, start
 
 from .drain import Attempts, Place, drain
@@ -32,9 +32,6 @@ AT_EXIT = 2.0
 
 FORK = 5.0
 """Seconds that a fork waits until these threads pause."""
-
-at_once = False
-"""True in tests: the thread that commits also publishes, so that the test need not wait."""
 
 
 class BackgroundRelay:
@@ -234,20 +231,21 @@ def _close(databases: dict[str, Database]) -> None:
         databases.popitem()[1].close()
 
 
-def _open_of_framework(name: str) -> Database:
-    assert framework.current is not None  # only a framework puts something here
-    database: Database = framework.current.open_outbox(name)
+def _open_in_application(name: str) -> Database:
+    application = current().database
+    assert application is not None  # only its transactions put something here
+    database: Database = application.open_outbox(name)
     return database
 
 
-of_process = BackgroundRelay(_open_of_framework)
+of_process = BackgroundRelay(_open_in_application)
 """For what this process commits."""
 
 
 def _after_fork_in_child() -> None:
     # What the parent has committed is the parent's to publish, and so are its connections.
     global of_process
-    of_process = BackgroundRelay(_open_of_framework)
+    of_process = BackgroundRelay(_open_in_application)
 
 
 def _before_fork() -> None:

@@ -11,8 +11,8 @@ from postroom.errors import BrokerError, OutboxError, PostroomError, PublishErro
 from postroom.outbox.database import MOST_BYTES, Database
 from postroom.outbox.rows import Row
 from postroom.policy.retry import outbox_delay
-from postroom.publish.publish import broker, deliver
-from postroom.settings import publish_timeout
+from postroom.publish.publish import deliver
+from postroom.runtime.runtime import broker, publish_timeout
 
 log = logging.getLogger("postroom")
 

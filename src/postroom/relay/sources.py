@@ -10,8 +10,7 @@ from msgspec import Struct
 from postroom.errors import OutboxError, SettingsError
 from postroom.outbox.database import Database
 from postroom.outbox.dialect import Dialect, dialect_of
-from postroom.queues import framework
-from postroom.settings import settings
+from postroom.runtime.runtime import current, settings
 
 
 class Source(Struct, frozen=True):
@@ -28,7 +27,8 @@ class Source(Struct, frozen=True):
 def sources() -> list[Source]:
     """All of them: those of the framework, and that of the setting ``outbox``. Raises SettingsError."""
     wanted = settings().outbox
-    of_framework = [] if framework.current is None else framework.current.outboxes()
+    database = current().database
+    of_framework = [] if database is None else database.outboxes()
     return [*of_framework, *([] if wanted is None else [_of_setting(wanted)])]
 
 

@@ -9,7 +9,7 @@ import time
 from contextlib import closing, suppress
 
 from postroom.errors import PostroomError
-from postroom.publish.publish import transactions
+from postroom.runtime.runtime import transactions
 
 from .background_relay import BackgroundRelay
 from .sources import Source, sources

@@ -16,7 +16,7 @@ from postroom.operate.import_application import load
 from postroom.queues import registry
 from postroom.queues.project import is_own
 from postroom.relay.sources import sources
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 
 TIMEOUT = 60.0
 

@@ -4,7 +4,8 @@ import sys
 from contextvars import Context, copy_context
 
 from postroom.queues import discovery
-from postroom.settings import DJANGO, settings
+from postroom.runtime.runtime import settings
+from postroom.settings import DJANGO
 
 
 def django_is_used() -> bool:

@@ -1,6 +1,7 @@
 """Runs the workers until no event is left: an inline consumer whose clock jumps to the next thing that is due."""
 
 import random
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
@@ -13,10 +14,10 @@ from postroom.consumer.inline import InlineConsumer, Outcome
 from postroom.consumer.log import Log
 from postroom.consumer.queue_state import QueueState
 from postroom.errors import PostroomError
-from postroom.executor.consume import Report
 from postroom.executor.executor import declaration_of
 from postroom.executor.failure import Undecodable
 from postroom.executor.protocol import Failed, QueueDeclaration
+from postroom.executor.runner import QueueRunner
 from postroom.policy.verdict import Moment
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
@@ -74,18 +75,15 @@ class Drain(InlineConsumer):
         self.drained.dropped = sum(each.dropped for each in counts)
         return self.drained
 
-    def start(self, queue: str) -> Report:
-        """As ``InlineConsumer.start``."""
-        report = super().start(queue)
-        runner = report.runner
-        if self._only is None:  # the caller of a request waits, however far the clock is set forward
-            runner.clock = self.broker.clock
-        if runner.kind == "async" and django_is_used():
+    def runner_for(self, queue: str) -> QueueRunner:
+        """In Django an async worker runs as a plain one, because its queries must use the test's transaction."""
+        assignment = registry.assignments()[queue]
+        if assignment.kind == "async" and django_is_used():
             from asgiref.sync import async_to_sync
 
-            # Its queries must run on this thread, in the test's transaction.
-            runner.kind, runner.consume = "function", async_to_sync(runner.consume)
-        return report
+            assignment = structs.replace(assignment, kind="function", target=async_to_sync(assignment.target))
+        # The caller of a request waits in real time, however far the test's clock is set forward.
+        return QueueRunner(assignment, None if self._only is None else time.time)
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         """As ``InlineConsumer.consume``."""

@@ -6,7 +6,7 @@ from contextlib import suppress
 from postroom.errors import OutboxError
 from postroom.relay.drain import publish_rows
 from postroom.relay.sources import sources
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 from postroom.wire.message import Message
 
 MOST = 10_000

@@ -13,11 +13,9 @@ from postroom.errors import NoReply, PostroomError
 from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
-from postroom.publish import publish
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.relay import background_relay
-from postroom.settings import override
+from postroom.runtime.runtime import Runtime, current, override, swap
 from postroom.wire.codec import parse
 from postroom.wire.headers import text
 from postroom.wire.message import Message
@@ -176,8 +174,9 @@ def open_room() -> Iterator[Room]:
     _set_broker(URL)
     _room = Room(broker)
     broker.asked, broker.published = _room.answer, _room.record
-    publish.written = _room.handed_over.record
-    background_relay.at_once = True
+    # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
+    real = current()
+    swap(Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.handed_over.record))
     try:
         try:
             yield _room
@@ -186,8 +185,7 @@ def open_room() -> Iterator[Room]:
     finally:
         _room = None
         del broker.asked, broker.published
-        publish.written = None
-        background_relay.at_once = False
+        swap(real)
         _set_broker(before)
         broker.reset()
 

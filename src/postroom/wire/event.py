@@ -1,10 +1,8 @@
 """An event as its worker sees it: the message's metadata, without the payload."""
 
-import threading
 import time
 from collections.abc import Callable
-from contextvars import ContextVar
-from typing import Any, Final, SupportsFloat
+from typing import SupportsFloat
 
 from msgspec import Struct
 
@@ -55,15 +53,17 @@ class Event(Struct, frozen=True):
         It takes a microsecond, so call it as often as you like: the consumer gets the latest report up to 20 times a
         second. Outside a consumer it does nothing. ``text`` is cut after 100 characters. In a batch, each of
         ``current_events`` has its own progress."""
-        report_progress(
-            self.queue,
-            self.id,
-            Progress(None if done is None else float(done), None if total is None else float(total), str(text)),
-        )
+        report = Progress(None if done is None else float(done), None if total is None else float(total), str(text))
+        for listener in _progress_listeners:
+            listener(self.queue, self.id, report)
 
 
-def report_progress(queue: str, event_id: str, progress: Progress) -> None:
-    """Passes on the progress of an event. An executor puts its own function here; elsewhere nobody listens."""
+_progress_listeners: list[Callable[[str, str, Progress], None]] = []
+
+
+def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:
+    """Calls ``listener`` with the queue, the event's id and the report whenever any thread reports progress."""
+    _progress_listeners.append(listener)
 
 
 def event_of(queue: str, message: Message) -> Event:
@@ -79,39 +79,3 @@ def event_of(queue: str, message: Message) -> Event:
         message.published,
         h.moment(own, h.FIRST_FAILED),
     )
-
-
-in_hand: ContextVar[tuple[Event, ...]] = ContextVar("postroom_in_hand", default=())
-
-
-def current_event() -> Event:
-    """The event that is being consumed here. Raises LookupError outside ``consume``, and in a batch of several,
-    where ``current_events`` has them all."""
-    events = in_hand.get()
-    if len(events) != 1:
-        raise LookupError(f"{len(events)} events are in hand here; current_event() is for one at a time")
-    return events[0]
-
-
-def current_events() -> tuple[Event, ...]:
-    """The events that are being consumed here, in the order of the batch; empty outside ``consume``."""
-    return in_hand.get()
-
-
-NOT_YET: Final = object()
-"""A worker returns this if its event is done, and has no result: a flow goes on in another event."""
-
-
-class AtWork(threading.local):
-    """What the thread of a worker can ask of the executor that runs it.
-
-    ``event`` returns the event that this thread consumes, a ``Message``. ``restart_time_limit``: it has its whole
-    time limit again; on other threads, as of async workers, nothing happens. ``clock``: seconds since the epoch.
-    Tests set it forward."""
-
-    event: Callable[[], Any]
-    restart_time_limit: Callable[[], None] = staticmethod(lambda: None)
-    clock: Callable[[], float] = staticmethod(time.time)
-
-
-at_work = AtWork()

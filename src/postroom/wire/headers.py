@@ -85,6 +85,11 @@ def text(headers: Mapping[str, Header], name: str) -> str:
     return value if isinstance(value, str) else ""
 
 
+def awaits_result(headers: Mapping[str, Header]) -> bool:
+    """Returns whether somebody waits for what the event's worker returns: it is a request, or a step of a flow."""
+    return REPLY_TO in headers or STEP in headers
+
+
 def key(headers: Mapping[str, Header], name: str = KEY) -> str | None:
     """The key whose events keep their order; with the name ``LIMIT_KEY`` the one whose events are counted together.
     None where there is none."""

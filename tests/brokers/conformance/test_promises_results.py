@@ -7,8 +7,8 @@ import pytest
 from tests.brokers.conformance.site import Site
 
 from postroom.brokers.base import Broker, ResultsTable
-from postroom.results import results
-from postroom.results.results import DONE, RUNS, Results
+from postroom.extensions.results import results
+from postroom.extensions.results.results import DONE, RUNS, Results
 
 ADD = "INSERT INTO results VALUES ('', %s, %s, %s, 2, '', %s, 0, NULL)"
 ALL = "SELECT item, body FROM results WHERE event = %s AND step = %s ORDER BY item"

@@ -6,8 +6,8 @@ from tests.postgres import Postgres
 from tests.waiting import PATIENCE
 
 from postroom.brokers.base import Broker
+from postroom.extensions.results.results import DONE, Results
 from postroom.policy.report import WorkerReport
-from postroom.results.results import DONE, Results
 
 pytestmark = pytest.mark.postgres
 

@@ -9,7 +9,7 @@ from tests.brokers.conformance.site import Site, ids, letters, message, messages
 from tests.waiting import eventually
 
 from postroom.brokers.base import Refused
-from postroom.results.results import DONE, Results
+from postroom.extensions.results.results import DONE, Results
 
 pytestmark = pytest.mark.postgres
 

@@ -39,14 +39,20 @@ class PostgreSQLBroker(TableBroker):
     statements = STATEMENTS
     _publisher: Publisher
 
-    def __init__(self, url: str, secrets: str | None = None, current_url: Callable[[], str] | None = None) -> None:
+    def __init__(
+        self,
+        url: str,
+        secrets: str | None = None,
+        current_url: Callable[[], str] | None = None,
+        publish_timeout: float = 5.0,
+    ) -> None:
         super().__init__()
         self._server = address.server(url, secrets, current_url)
         self.url = self._server.shown
         self._link = Link(self._server)
         self._publisher = Publisher(self._server)
         self._streams: dict[int, Streams] = {}
-        self.transactions = Transactions(self._server, self._publisher)
+        self.transactions = Transactions(self._server, self._publisher, publish_timeout)
         self.results = results(self._server)
 
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:

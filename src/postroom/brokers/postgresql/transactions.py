@@ -17,7 +17,6 @@ from psycopg.conninfo import conninfo_to_dict
 from postroom.brokers.base import Cancelling, Execute, Place, is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.errors import BrokerError, OutboxError
-from postroom.settings import publish_timeout
 from postroom.wire.message import Message
 
 from . import cancellations
@@ -77,7 +76,8 @@ class _Target(Struct, frozen=True):
 class Transactions:
     """See ``brokers.base.Transactions``."""
 
-    def __init__(self, server: Server, publisher: Publisher) -> None:
+    def __init__(self, server: Server, publisher: Publisher, timeout: float) -> None:
+        self._timeout = timeout
         self._server = server
         self._publisher = publisher
         self._address = conninfo_to_dict(server.conninfo)
@@ -134,7 +134,7 @@ class Transactions:
         """Raises BrokerError if the broker does not say where it is, and the event has nowhere else to go."""
         outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
-            (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), ASKED_FOR if outbox else publish_timeout())
+            (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), ASKED_FOR if outbox else self._timeout)
         except BrokerError:
             # The server may only refuse new connections, while the user's still works.
             again, by_name = time.monotonic() + UNANSWERED, (None, place.database)

@@ -1,4 +1,5 @@
-"""The table ``results``: what flows remember, and what events returned. ``postroom.results`` reads and writes it."""
+"""The table ``results``: what flows remember, and what events returned. ``postroom.extensions.results`` reads and
+writes it."""
 
 import sqlite3
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ CREATE TABLE IF NOT EXISTS results (
     "CREATE INDEX IF NOT EXISTS results_expiring ON results (expires) WHERE expires IS NOT NULL",
     "CREATE INDEX IF NOT EXISTS results_of_flows ON results (queue, state, at) WHERE step = ''",
 )
-"""The columns are those of ``postroom.results.Row``."""
+"""The columns are those of ``postroom.extensions.results.Row``."""
 
 
 class InMemory:

@@ -16,7 +16,7 @@ from postroom.operate.run_checks import ALL_CONSUMERS, Status
 from postroom.policy.checks import State, long_after
 from postroom.policy.report import Running, WorkerReport
 from postroom.printable import safe_lines
-from postroom.settings import settings as current_settings
+from postroom.runtime.runtime import settings as current_settings
 
 from .chart import chart
 from .watch import Snapshot

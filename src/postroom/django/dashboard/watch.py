@@ -21,8 +21,8 @@ from postroom.operate.import_application import what_and_where
 from postroom.operate.listing import Listing, listing, with_flows
 from postroom.operate.run_checks import Status
 from postroom.policy.checks import Level, State, slower
-from postroom.publish import publish
 from postroom.relay.sources import sources
+from postroom.runtime import runtime
 
 from .dead_letters import DeadLetters
 
@@ -106,7 +106,7 @@ _lock = threading.Lock()
 def watch() -> Watch:
     """The one of this process. It begins at the first call."""
     global _watch
-    broker = publish.broker()
+    broker = runtime.broker()
     with _lock:
         if _watch is None or _watch.broker is not broker:
             if _watch is not None:

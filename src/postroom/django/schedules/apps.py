@@ -2,9 +2,16 @@
 
 from django.apps import AppConfig
 
+from postroom.runtime.runtime import current
+
 
 class SchedulesConfig(AppConfig):
     name = "postroom.django.schedules"
     label = "postroom_schedules"
     default_auto_field = "django.db.models.BigAutoField"
     verbose_name = "Schedules"
+
+    def ready(self) -> None:
+        from .extension import StoredSchedules  # it imports models
+
+        current().extensions.install(StoredSchedules())

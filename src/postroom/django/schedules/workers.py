@@ -10,9 +10,7 @@ from datetime import UTC, datetime, timedelta
 from django.db import DatabaseError, transaction
 
 from postroom.consumer.schedule_publisher import event_id
-from postroom.errors import DeclarationError, OutboxError, PostroomError
-from postroom.operate import schedule_list
-from postroom.operate.schedule_list import Planned
+from postroom.errors import OutboxError
 from postroom.publish.publish import queue_json_publish
 from postroom.queues import registry
 from postroom.queues.assign import assign_queue
@@ -63,24 +61,3 @@ def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
             queue_json_publish(queue, schedule.payload, at=time if time > now else None, event_id=id)
         changes["latest"] = due[-1]
     return changes
-
-
-def planned() -> list[Planned]:
-    """For ``postroom schedule``. Raises PostroomError."""
-    try:
-        return [_planned(schedule) for schedule in Schedule._default_manager.all()]
-    except DatabaseError as error:
-        raise PostroomError(f"the schedules of the database cannot be read: {error}") from error
-
-
-def _planned(schedule: Schedule) -> Planned:
-    try:
-        times = str(schedule.times())
-    except DeclarationError:  # then it has a problem too
-        times = schedule.every
-    latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
-    following = following if schedule.enabled else None
-    return Planned(schedule.queue, times, latest, following, schedule.name, schedule.problem)
-
-
-schedule_list.provide(planned, lambda name: Schedule._default_manager.get(name=name).publish())

@@ -16,7 +16,7 @@ from postroom.child_processes import PYTHONPATH_BEFORE, restore_python_path
 from postroom.cli import process_queue
 from postroom.cli.main import add_common_arguments
 from postroom.django.management.light import project_path
-from postroom.settings import settings
+from postroom.runtime.runtime import settings
 from postroom.testing.room import Room
 
 

@@ -14,7 +14,7 @@ from django.utils import timezone, translation
 
 from postroom import assign_queue, queue_json_publish
 from postroom.django.connections import keep_caches, with_fresh_connections
-from postroom.queues import registry
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 
 around = contextmanager(with_fresh_connections)
@@ -22,9 +22,9 @@ around = contextmanager(with_fresh_connections)
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    before = registry.Snapshot()
+    before = runtime.swap(runtime.current().copy())
     yield
-    before.restore()
+    runtime.swap(before)
 
 
 def test_language_time_zone_and_urls(postroom: Room) -> None:

@@ -9,7 +9,7 @@ from django.test import TestCase, TransactionTestCase
 
 from postroom import BatchWorker, Queue, assign_queue, current_event, queue_json_publish, queue_json_publish_many
 from postroom.django.apps import import_workers
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 from postroom.testing import PostroomMixin, faults
 from postroom.testing.drained import Drained
 
@@ -24,8 +24,8 @@ class Faulty(PostroomMixin):
 
     def setUp(self) -> None:
         import_workers()  # they stay
-        snapshot = Snapshot()
-        self.addCleanup(snapshot.restore)
+        snapshot = runtime.swap(runtime.current().copy())
+        self.addCleanup(runtime.swap, snapshot)
         self.careful: Queue[str] = Queue("careful", str)
         self.careless: Queue[str] = Queue("careless", str)
         assign_queue(self.careful)(careful)

@@ -17,7 +17,7 @@ from django.test import modify_settings, override_settings
 from pytest_django import DjangoDbBlocker
 
 from postroom.django.settings import take_settings
-from postroom.queues.registry import Snapshot
+from postroom.runtime import runtime
 
 
 def check(*words: str) -> str:
@@ -129,7 +129,7 @@ def test_workers_that_are_declared_wrongly(tmp_path: Path, monkeypatch: pytest.M
         "@assign_queue(first, timeout=0)\ndef work(event: int) -> None: ...\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     try:
         with modify_settings(INSTALLED_APPS={"append": "late"}):
             for _ in range(2):
@@ -139,7 +139,7 @@ def test_workers_that_are_declared_wrongly(tmp_path: Path, monkeypatch: pytest.M
             importlib.invalidate_caches()
             assert "late.workers: (postroom.W001) It cannot be imported here: KeyError: 'NO_SUCH_VARIABLE'" in check()
     finally:
-        snapshot.restore()
+        runtime.swap(snapshot)
 
 
 # Databases -------------------------------------------------------------------------------------------

@@ -12,13 +12,13 @@ from django.db import connection, transaction
 from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
-from postroom.flows import exactly_once
-from postroom.flows.waiting import Notification
+from postroom.extensions.flows import exactly_once
+from postroom.extensions.flows.waiting import Notification
+from postroom.extensions.results.results import BEGUN, DONE, SLEEPS, results
 from postroom.operate import flows
 from postroom.operate.flow_details import look
-from postroom.publish.publish import broker
-from postroom.queues.registry import Snapshot
-from postroom.results.results import BEGUN, DONE, SLEEPS, results
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.room import Room
 from postroom.wire.message import new_id
@@ -43,9 +43,9 @@ def _kept(request: pytest.FixtureRequest, postroom: Room) -> Iterator[None]:
 @pytest.fixture
 def own_queues() -> Iterator[None]:
     """A test may declare some."""
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 def entries() -> list[int]:
@@ -83,7 +83,9 @@ def test_what_a_cancelled_flow_has_done_once_is_forgotten(
     postroom.drain()
     assert cancel_event("bookings", event)
     now = time.time() + 401 * 86400
-    monkeypatch.setattr("postroom.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now))
+    monkeypatch.setattr(
+        "postroom.extensions.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now)
+    )
     queue_json_publish("orders", [Deposit(2)])
     postroom.drain()
     assert left_over() == 0

@@ -21,13 +21,17 @@ from django.db.utils import IntegrityError
 from pytest_django import DjangoAssertNumQueries
 
 from postroom import Queue, Retry, assign_queue, queue_json_publish, queue_json_publish_many, queue_json_request
-from postroom.django.connections import with_fresh_connections
+from postroom.django.connections import FreshConnections
 from postroom.django.inbox import Inbox
 from postroom.errors import DeclarationError, PostroomError, RequestFailed
-from postroom.executor.consume import QueueRunner, Report, Slot, consume_one
+from postroom.executor.consume import consume_one
 from postroom.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
-from postroom.queues import middleware, registry
+from postroom.executor.report import Report
+from postroom.executor.runner import QueueRunner
+from postroom.executor.slot import Slot
+from postroom.queues import registry
 from postroom.queues.signals import TimeLimitReached
+from postroom.runtime import runtime
 from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
@@ -249,7 +253,7 @@ def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.Monke
             Entry.objects.create(number=number)
 
     assign_queue(Queue("strikes", int), once=True)(book)
-    monkeypatch.setattr(middleware, "around_consumes", [contextmanager(with_fresh_connections)])
+    monkeypatch.setattr(runtime.current().extensions, "installed", [FreshConnections()])
     lane, page = QueueRunner(registry.assignments()["strikes"]), Scoreboard(new_scoreboard_file(), 1)
     said: list[Up] = []
 
@@ -408,9 +412,9 @@ def test_two_that_have_one_event_at_once_at_any_level(ids: list[str]) -> None:
 
 @pytest.fixture
 def totals() -> Iterator[Queue[int]]:
-    known = registry.Snapshot()
+    known = runtime.swap(runtime.current().copy())
     yield Queue("totals", int, max_attempts=1)
-    known.restore()
+    runtime.swap(known)
 
 
 @pytest.mark.usefixtures("isolated")

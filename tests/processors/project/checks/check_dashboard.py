@@ -21,7 +21,7 @@ from postroom.django.dashboard.rows import consumer_rows
 from postroom.operate.dead import move
 from postroom.operate.listing import ListedQueue
 from postroom.policy.report import Running, WorkerReport
-from postroom.publish.publish import broker
+from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import Message, new_id

@@ -9,7 +9,7 @@ from checks.check_dashboard import _site, root, staff, text
 from django.test import Client
 
 from postroom import Bury, Run, flow, queue_json_publish
-from postroom.publish.publish import broker
+from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 

@@ -6,9 +6,9 @@ import msgspec
 from msgspec import Struct
 
 from postroom.errors import PostroomError
+from postroom.extensions.results.patience import patient_results, patiently
+from postroom.extensions.results.results import DONE, ENDED, WAITS, Results
 from postroom.publish.publish import publish_now
-from postroom.results.patience import patient_results, patiently
-from postroom.results.results import DONE, ENDED, WAITS, Results
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 

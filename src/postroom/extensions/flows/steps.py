@@ -12,13 +12,12 @@ import msgspec
 from msgspec import Struct
 
 from postroom.errors import DeclarationError, PublishError
+from postroom.extensions.results.patience import patient_results, patiently
+from postroom.extensions.results.results import DONE, FAILED, Results
 from postroom.publish.publish import headers_of, message_of, publish_now
-from postroom.queues.dead_letter import DeadLetter
 from postroom.queues.queue import Queue
-from postroom.results.patience import patient_results, patiently
-from postroom.results.results import DEAD, DONE, FAILED, LONGEST, RUNS, Results
 from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
+from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
 
 from .exactly_once import in_transaction
@@ -107,16 +106,6 @@ def _store(place: Place, state: int, body: bytes) -> None:
     new = stored.finish(place.flow, place.step, place.item, state, "", body)
     if complete(stored, place):
         wake(stored, place.flow, again=not new)
-
-
-def buried(letter: DeadLetter, headers: Headers) -> None:
-    """A flow was given up; or a step, in a queue of the application, or because it killed its process."""
-    stored = patient_results(letter.queue)
-    stored.change_own(letter.id, RUNS, DEAD, msgspec.json.encode(h.text(headers, h.REASON)), LONGEST)
-    if h.STEP in headers:
-        reason = h.text(headers, h.LAST_ERROR) or h.text(headers, h.REASON)
-        error, _, text = reason.partition(": ")
-        given_up(place_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
 
 
 _first_missing: dict[tuple[str, str, str], int] = {}

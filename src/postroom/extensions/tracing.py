@@ -4,47 +4,48 @@ Only if the application has loaded OpenTelemetry's SDK. The context travels in W
 ``tracestate``, so a retry belongs to the same trace, and other programs can go on with it.
 """
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from postroom.queues.middleware import ConsumeMiddleware
+from postroom.queues.signals import Drop, Retry
 from postroom.wire.event import Event
 from postroom.wire.message import Message
 
-from .signals import Drop, Retry
+
+class Tracing(ConsumeMiddleware):
+    """Adds a span to each publish and to each consume."""
+
+    def __init__(self) -> None:
+        super().__init__(_consuming)
+
+    @contextmanager
+    def around_publish(self, queue: str, messages: list[Message]) -> Iterator[None]:
+        """Opens a span for a publish. The messages get its context, unless their publisher has given them another."""
+        from opentelemetry import trace
+        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+        attributes = _attributes("send", queue, [message.id for message in messages])
+        if len(messages) == 1:
+            attributes["messaging.message.body.size"] = len(messages[0].body)
+        tracer = trace.get_tracer("postroom")
+        with tracer.start_as_current_span(
+            f"send {queue}", kind=trace.SpanKind.PRODUCER, attributes=attributes
+        ) as span:
+            context: dict[str, str] = {}
+            TraceContextTextMapPropagator().inject(context)
+            for message in messages:
+                if "traceparent" not in message.headers:
+                    message.headers.update(context)
+            try:
+                yield
+            except BaseException as error:
+                span.set_attribute("error.type", _name(error))
+                raise
 
 
-def in_use() -> bool:
-    """Whether the application has loaded the SDK."""
-    return "opentelemetry.sdk.trace" in sys.modules
-
-
-@contextmanager
-def publishing(queue: str, messages: list[Message]) -> Iterator[None]:
-    """A span around a publish. The messages get its context, unless their publisher has given them another."""
-    from opentelemetry import trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
-    attributes = _attributes("send", queue, [message.id for message in messages])
-    if len(messages) == 1:
-        attributes["messaging.message.body.size"] = len(messages[0].body)
-    tracer = trace.get_tracer("postroom")
-    with tracer.start_as_current_span(f"send {queue}", kind=trace.SpanKind.PRODUCER, attributes=attributes) as span:
-        context: dict[str, str] = {}
-        TraceContextTextMapPropagator().inject(context)
-        for message in messages:
-            if "traceparent" not in message.headers:
-                message.headers.update(context)
-        try:
-            yield
-        except BaseException as error:
-            span.set_attribute("error.type", _name(error))
-            raise
-
-
-@contextmanager
-def consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-    """A span around a consume. It continues the trace of its event. A batch has a trace of its own, with links to
+def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
+    """Opens a span for a consume. It continues the trace of its event. A batch has a trace of its own, with links to
     those of its events."""
     from opentelemetry import trace
     from opentelemetry.context import Context

@@ -6,9 +6,10 @@ import time
 import msgspec
 from msgspec import Struct
 
-from postroom.results.patience import patient_results
-from postroom.results.results import ENDED, FAILED, KEPT, WAITS, Results
+from postroom.extensions.results.patience import patient_results
+from postroom.extensions.results.results import ENDED, FAILED, KEPT, WAITS, Results
 from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
 
 from .failure import Failure
 from .place import place_in
@@ -20,6 +21,12 @@ class Cancellation(Struct, tag="cancellation"):
     """Of a flow that waits."""
 
     flow: str
+
+
+def cancellation_of(flow: str) -> Message:
+    """Returns the event that cancels a flow. It is built by hand, because this process may not have declared the
+    queue of the flow's steps."""
+    return Message(new_id(), msgspec.json.encode(Cancellation(flow)), {h.URGENT: True}, time.time())
 
 
 def cancel(stored: Results, flow: str) -> bool:

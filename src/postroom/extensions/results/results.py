@@ -8,8 +8,7 @@ from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.errors import Unsupported
-from postroom.publish.publish import broker
-from postroom.queues import framework
+from postroom.runtime.runtime import broker, current
 
 # States of a flow
 WAITS: Final = 0
@@ -321,8 +320,8 @@ def _row(columns: Sequence[object]) -> Row:
 def results_beside(broker: Broker, queue: str) -> Results | None:
     """Those of the events of this broker's queue. None if there is no database for them."""
     table = broker.results
-    if table is None and framework.current is not None:
-        table = framework.current.results(None)
+    if table is None and (database := current().database) is not None:
+        table = database.results(None)
     return None if table is None else Results(table, queue)
 
 

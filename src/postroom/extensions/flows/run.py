@@ -11,16 +11,28 @@ import msgspec
 from msgspec import structs
 
 from postroom.errors import DeclarationError, FlowChanged, StepFailed
-from postroom.publish.publish import LONGEST_DELAY, broker
-from postroom.queues import framework
+from postroom.extensions.results.patience import patiently
+from postroom.extensions.results.results import (
+    BEGUN,
+    DEAD,
+    DONE,
+    ENDED,
+    FAILED,
+    LONGEST,
+    RUNS,
+    SLEEPS,
+    WAITS,
+    Results,
+    Row,
+)
+from postroom.publish.publish import LONGEST_DELAY
 from postroom.queues.queue import Queue
 from postroom.queues.retry_rule import RetryRule, rule_for
-from postroom.queues.signals import WENT_ON, Bury, Drop, Retry, Signal
-from postroom.results.patience import patiently
-from postroom.results.results import BEGUN, DEAD, DONE, ENDED, FAILED, LONGEST, RUNS, SLEEPS, WAITS, Results, Row
+from postroom.queues.signals import Bury, Drop, Retry, Signal
+from postroom.runtime.attempt import current_attempt, current_event
+from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.codec import Codec
-from postroom.wire.event import NOT_YET, at_work, current_event
 from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
 
@@ -82,7 +94,8 @@ def leaving(method: Callable[Concatenate["Run", P], T]) -> Callable[Concatenate[
 
 
 def _open_transactions() -> int:
-    return 0 if framework.current is None else framework.current.open_transactions()
+    database = current().database
+    return 0 if database is None else database.open_transactions()
 
 
 class Run:
@@ -108,7 +121,8 @@ class Run:
         self._using = using
         self._results = results
         self._kept = kept
-        self._event: Message = at_work.event()
+        self._attempt = current_attempt()
+        (self._event,) = self._attempt.messages
         self._runner = h.text(self._event.headers, h.RUNNER) or f"@{self._event.published!r}"
         """The same at each delivery and retry of an event. If it is published twice, one of the two runs the flow."""
         self.id: str = self._event.id
@@ -118,7 +132,6 @@ class Run:
         self._leave: LeaveFunction | None = None
         self._outside = _open_transactions()
         """Transactions that were open before the flow began: those of a test."""
-        self._went_on = False
         self._transactions = False
         self._rows: dict[tuple[str, int], Row] = {}
         """What was remembered before this run, by step and item."""
@@ -198,7 +211,7 @@ class Run:
         pause = self._seconds(timedelta(seconds=seconds, **parts) if parts else seconds)  # type: ignore[arg-type]
         step = self._named("sleep")
         until = self._end_of_pause(step, pause)
-        if until > at_work.clock() + PRECISION:
+        if until > self._attempt.clock() + PRECISION:
             self._set_own(SLEEPS, msgspec.json.encode(until))
         self._pause(step, pause)
 
@@ -214,7 +227,7 @@ class Run:
         timed = self._rows.get((timer, 0))
         in_time = timed is None or timed.state != FAILED
         if in_time and (step, item) not in self._rows:
-            if timed is None or pause is None or self._end_of_pause(timer, pause) > at_work.clock() + PRECISION:
+            if timed is None or pause is None or self._end_of_pause(timer, pause) > self._attempt.clock() + PRECISION:
                 self._wait(step, lambda: self._results.one(self.id, step, item) is not None, timer, pause)
             self._remember(timer, FAILED, "", timed.body)
             in_time = False
@@ -240,7 +253,7 @@ class Run:
         known = self._known(step, call)
         if known is not None:
             return decode(known.body)
-        at_work.restart_time_limit()
+        self._attempt.restart_time_limit()
         current_event().progress(text=step)
         act = partial(function, *args, **kwargs)
         try:
@@ -258,8 +271,8 @@ class Run:
 
     def _failed(self, step: str, call: str, error: BaseException) -> None:
         """Raises what follows: StepFailed after the last attempt, and otherwise ``LeaveFunction``."""
-        at_work.restart_time_limit()
-        attempt = 1 if self._went_on else current_event().attempt
+        self._attempt.restart_time_limit()
+        attempt = 1 if self._attempt.checkpointed else current_event().attempt
         if not is_last(error, self._queue, self._rules, attempt):
             raise LeaveFunction(error) from error
         failure = failure_of(error)
@@ -398,7 +411,7 @@ class Run:
 
     def _remember(self, step: str, state: int, call: str, body: bytes) -> None:
         self._results.finish(self.id, step, 0, state, call, body)
-        self._went_on = True
+        self._attempt.checkpointed = True
 
     def _set_own(self, state: int, body: bytes) -> None:
         source = "" if state == WAITS else self._runner
@@ -426,7 +439,7 @@ class Run:
         if (step, 0) not in self._rows:
             self._refuse_renamed()
             self._remember(step, BEGUN, "", msgspec.json.encode(until))
-        left = until - at_work.clock()
+        left = until - self._attempt.clock()
         if left > PRECISION:
             pause = str(timedelta(seconds=seconds)).removesuffix(", 0:00:00")
             raise LeaveFunction(Retry(f"the flow waits for {pause}", after=min(left, LONGEST_DELAY)))
@@ -434,7 +447,7 @@ class Run:
     def _end_of_pause(self, step: str, seconds: float) -> float:
         """Seconds since the epoch. ``seconds``: how long the pause is, if it begins now."""
         begun = self._rows.get((step, 0))
-        return at_work.clock() + seconds if begun is None else msgspec.json.decode(begun.body, type=float)
+        return self._attempt.clock() + seconds if begun is None else msgspec.json.decode(begun.body, type=float)
 
     def _wait(
         self, step: str, resolved: Callable[[], bool], timer: str = "", seconds: float | None = None
@@ -479,8 +492,8 @@ def _failure(row: Row) -> StepFailed:
 
 
 def run_flow(run: Run, act: Callable[[], Any]) -> Any:
-    """Runs the function. Returns what it returned, or NOT_YET. Raises what the executor is to report for this
-    attempt."""
+    """Runs the function. Returns its result, which is deferred if the flow continues in another event. Raises what
+    the executor is to report for this attempt."""
     try:
         ended = run._begin()
         if ended is not None:
@@ -491,15 +504,12 @@ def run_flow(run: Run, act: Callable[[], Any]) -> Any:
         run._end(returned)
         return returned
     except LeaveFunction as leave:
-        if leave.error is None:
-            return NOT_YET
-        error: BaseException = leave.error
+        error = leave.error
     except StepFailed as failed:
         # The function has not caught it. The step will run again if somebody retries the dead letter.
         run._results.forget_failure(run.id, failed.step)
-        error = failed
-    except BaseException as raised:  # noqa: BLE001 - it is raised again
-        error = raised
-    if run._went_on:
-        vars(error)[WENT_ON] = True
-    raise error
+        raise
+    if error is not None:
+        raise error
+    run._attempt.result_deferred = True
+    return None

@@ -5,8 +5,9 @@ from functools import cache
 from typing import Any
 
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import framework
-from postroom.results.results import BEGUN, LONGEST, Results
+from postroom.extensions.results.results import BEGUN, LONGEST, Results
+from postroom.runtime.database import ApplicationDatabase, Inbox
+from postroom.runtime.runtime import current
 from postroom.wire.reply import encoded
 
 from .place import Place
@@ -15,13 +16,13 @@ from .place import Place
 def in_transaction(using: str | None, place: Place, call: str, act: Callable[[], Any], most: int) -> bytes:
     """Calls ``act`` in a transaction of the application's database that also stores its result, unless that is stored
     already. Returns the result as JSON, of ``most`` bytes."""
-    stored = _in_application(using, place.queue)
-    if stored is None:
+    database = current().database
+    if database is None:
         raise DeclarationError(
             f"step {place.step!r} cannot be done once, because that needs Django's transactions: use run.step, and "
             "make the function idempotent"
         )
-    inbox = inbox_of(place.queue, using)
+    stored, inbox = Results(database.results(using), place.queue), inbox_of(database, place.queue, using)
 
     def record(fresh: list[int]) -> None:
         # The inbox forgets after some days, and a flow may go on much later.
@@ -37,19 +38,17 @@ def in_transaction(using: str | None, place: Place, call: str, act: Callable[[],
     return row.body
 
 
-inbox_of = cache(framework.inbox)
-"""One for all steps, because it counts what it has recorded, to delete old ids in time."""
+@cache
+def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> Inbox:
+    """Returns the inbox that all steps of a queue share. It counts its records, in order to delete old ones in
+    time."""
+    return database.inbox(queue, using)
 
 
 def forget(stored: Results, queue: str, flow: str, using: str | None, transactions: bool) -> None:
     """The flow has ended, and its steps need not be remembered. ``transactions``: some ran ``in_transaction``."""
     stored.forget_steps(flow)
-    its = _in_application(using, queue) if transactions else None
-    if its is not None:
+    if transactions and (database := current().database) is not None:
+        its = Results(database.results(using), queue)
         its.forget_steps(flow)
         its.clean()
-
-
-def _in_application(using: str | None, queue: str) -> Results | None:
-    """The results in the application's database. None without a framework."""
-    return None if framework.current is None else Results(framework.current.results(using), queue)

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
 from postroom.queues.signals import Retry
-from postroom.wire.event import at_work
+from postroom.runtime.attempt import running
 
 from .results import Results, results
 
@@ -35,7 +35,8 @@ def patiently(act: Callable[[], T]) -> T:
                 raise Retry(f"what it has done cannot be stored: {error}", after=AFTER) from error
         time.sleep(pause)
         pause = min(2 * pause, longest)
-        at_work.restart_time_limit()
+        if (attempt := running.get()) is not None:
+            attempt.restart_time_limit()
 
 
 def patient_results(queue: str) -> Results:

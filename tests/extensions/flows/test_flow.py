@@ -28,12 +28,12 @@ from postroom import (
 )
 from postroom.brokers.base import Fate
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
-from postroom.flows import cancelling
+from postroom.extensions.flows import cancelling
+from postroom.extensions.results.results import DONE, RUNS, results
 from postroom.operate import dead
 from postroom.operate.purge import cancel, purge, purge_dead
-from postroom.publish.publish import broker
-from postroom.queues.registry import Snapshot
-from postroom.results.results import DONE, RUNS, results
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 done: list[str] = []
@@ -43,11 +43,11 @@ returned: list[object] = []
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     for each in (done, failing, returned):
         each.clear()
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 @dataclass(frozen=True)
@@ -307,7 +307,9 @@ def test_a_notification_is_remembered_as_long_as_its_flow(postroom: Room, monkey
         notify_flow("shop", event, "paid", 5)
     postroom.drain()
     now = time.time() + 380 * 86400
-    monkeypatch.setattr("postroom.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now))
+    monkeypatch.setattr(
+        "postroom.extensions.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now)
+    )
     results("shop").clean()
     assert results("shop").of(early) == []
     notify_flow("shop", alive, "rated", 1)
@@ -690,6 +692,6 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
     started = results("shop")
     started.add("order-7", "", 0, RUNS, "@5.0", b"null")
     queue_json_publish("shop", 7, event_id="order-7")
-    monkeypatch.setattr("postroom.flows.run.STALLED", 0.0)
+    monkeypatch.setattr("postroom.extensions.flows.run.STALLED", 0.0)
     postroom.drain()
     assert done == ["pay"]

@@ -1,17 +1,19 @@
 """What events returned, or why they were buried, in queues with ``keep_results``. For ``event_status``."""
 
+import inspect
 import time
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
-from postroom.publish.publish import broker
-from postroom.queues import dead_letter, registry
+from postroom.queues import registry
 from postroom.queues.queue import STEPS_SUFFIX
 from postroom.queues.signals import Bury
-from postroom.wire.event import current_event
-from postroom.wire.message import Headers
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import broker
+from postroom.wire import headers as h
+from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
 
 from .patience import patient_results
@@ -33,23 +35,37 @@ def outcome(queue: str, event_id: str) -> Row | None:
     return None if stored is None else stored.one(event_id)
 
 
-def keeping(queue: str, consume: Callable[[Any], Any], seconds: float, is_async: bool) -> Callable[[Any], Any]:
-    """``consume`` of a worker, which also stores what that returns. Raises PostroomError if it cannot be stored."""
-    check_table(queue)
+class KeptResults(Extension):
+    """Applies to workers declared with ``keep_results``."""
 
-    def consume_and_keep(payload: Any) -> Any:
-        returned = consume(payload)
-        _keep(queue, current_event().id, returned, seconds)
-        return returned
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Stores what the worker returns. Raises PostroomError if there is no table for it."""
+        check_table(queue)
+        seconds = _seconds(queue)
 
-    async def consume_and_keep_async(payload: Any) -> Any:
-        import asyncio
+        def keep(attempt: Attempt) -> Any:
+            returned = handler(attempt)
+            _keep(queue, attempt.events[0].id, returned, seconds)
+            return returned
 
-        returned = await consume(payload)
-        await asyncio.to_thread(_keep, queue, current_event().id, returned, seconds)
-        return returned
+        async def keep_async(attempt: Attempt) -> Any:
+            import asyncio
 
-    return consume_and_keep_async if is_async else consume_and_keep
+            returned = await handler(attempt)
+            await asyncio.to_thread(_keep, queue, attempt.events[0].id, returned, seconds)
+            return returned
+
+        return keep_async if inspect.iscoroutinefunction(handler) else keep
+
+    def on_buried(self, queue: str, message: Message) -> None:
+        """Stores why the event was given up."""
+        reason = msgspec.json.encode(h.text(message.headers, h.REASON))
+        died = h.moment(message.headers, h.DIED) or time.time()
+        patient_results(queue).set_buried(message.id, reason, died, _seconds(queue))
+
+
+def _seconds(queue: str) -> float:
+    return registry.assignments()[queue].options.keep_results or 0.0
 
 
 def check_table(queue: str) -> None:
@@ -66,12 +82,3 @@ def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
     stored = patient_results(queue)
     stored.set_own(event_id, DONE, "", body, seconds)
     stored.clean()
-
-
-def buried(letter: dead_letter.DeadLetter, _: Headers) -> None:
-    """An event of a queue with ``keep_results`` was buried."""
-    assignment = registry.assignments()[letter.queue]
-    if assignment.options.keep_results is not None:
-        body = msgspec.json.encode(letter.reason)
-        died = letter.died or time.time()
-        patient_results(letter.queue).set_buried(letter.id, body, died, assignment.options.keep_results)

@@ -10,22 +10,23 @@ import pytest
 from postroom import Queue, Retry, Run, StepFailed, flow, notify_flow, queue_json_publish
 from postroom.brokers.base import ResultsTable
 from postroom.errors import BrokerError
-from postroom.flows import steps, waiting
-from postroom.publish.publish import broker, publish_now
-from postroom.queues.registry import Snapshot
-from postroom.results.results import results
+from postroom.extensions.flows import steps, waiting
+from postroom.extensions.results.results import results
+from postroom.publish.publish import publish_now
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.room import Room
-from tests.flows.test_flow import Page, give_up, left_over, note, parse
+from tests.extensions.flows.test_flow import Page, give_up, left_over, note, parse
 
 FLOWS = range(3)
 
 
 @pytest.fixture(autouse=True)
 def _own_queues() -> Iterator[None]:
-    snapshot = Snapshot()
+    snapshot = runtime.swap(runtime.current().copy())
     yield
-    snapshot.restore()
+    runtime.swap(snapshot)
 
 
 class Mortal:

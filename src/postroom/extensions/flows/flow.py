@@ -9,22 +9,21 @@ from typing import Any, TypeVar, get_type_hints
 from msgspec import structs
 
 from postroom.errors import DeclarationError, StepFailed, UnknownQueue, WrongPayload
-from postroom.publish import cancel as publish_cancel
+from postroom.extensions.results.outcomes import check_table
+from postroom.extensions.results.patience import patient_results
+from postroom.extensions.results.results import KEPT
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
-from postroom.queues import dead_letter, registry
+from postroom.queues import registry
 from postroom.queues.assign import AssignQueue, Options, assign_queue
 from postroom.queues.declaring import declares, here, refuse
 from postroom.queues.queue import STEPS_SUFFIX, Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.worker import Worker
-from postroom.results.outcomes import check_table
-from postroom.results.patience import patient_results
-from postroom.results.results import KEPT, results
-from postroom.wire.event import NOT_YET, at_work, current_event
+from postroom.runtime.attempt import current_attempt, current_event
 from postroom.wire.message import check_id
 
 from . import steps
-from .cancelling import Cancellation, alive, also_cancel, cancel
+from .cancelling import Cancellation, alive, cancel
 from .failure import FAILURES, failure_of
 from .place import place_in
 from .run import Run, is_last, run_flow
@@ -80,9 +79,9 @@ class DeclareFlow(AssignQueue, frozen=True):
         # To try again does not help against these. It does after FlowChanged: during a deploy, old and new code run.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
         rules |= {} if self.retry_rules is None else self.retry_rules
-        AssignQueue.__call__(structs.replace(self, using=None, retry_rules=rules, keep_results=None), Flow)
+        declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
+        declaration._register(Flow, extensions=("flows",), companions=(name + STEPS_SUFFIX,))
         _declare_steps(self, name)
-        dead_letter.with_all_headers[""] = steps.buried
         return target
 
 
@@ -124,7 +123,8 @@ def _declare_steps(given: DeclareFlow, name: str) -> None:
 
     @assign_queue(of_steps, retry_rules=given.retry_rules, **options)
     def run_step(event: Call | Notification | Cancellation) -> Any:
-        message = at_work.event()
+        attempt = current_attempt()
+        (message,) = attempt.messages
         if isinstance(event, Notification):
             return store_notification(name, message, event)
         if isinstance(event, Cancellation):
@@ -132,7 +132,8 @@ def _declare_steps(given: DeclareFlow, name: str) -> None:
         place = place_in(message.headers)
         current_event().progress(text=f"{place.flow}: {place.step} {place.item} of {place.count}")
         if not alive(name, place.flow):
-            return NOT_YET  # nobody waits for it
+            attempt.result_deferred = True  # nobody waits for it
+            return None
         try:
             return steps.run(event, given.using, place, of_steps.max_bytes)
         except FAILURES as error:
@@ -184,16 +185,3 @@ def _steps_of(queue: Queue[Any] | str) -> str:
     if registry.assignment(name) is None or name + STEPS_SUFFIX not in registry.assignments():
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
     return name + STEPS_SUFFIX
-
-
-def _cancel(queue: str, flow_id: str, cancelled: bool | None, connection: Any) -> bool | None:
-    """``cancelled``: what has become of the event. A flow that waits may have none."""
-    if queue + STEPS_SUFFIX not in registry.assignments():
-        return cancelled
-    if cancelled is None:  # it will be, with a transaction, or nobody knows
-        queue_json_publish(queue + STEPS_SUFFIX, Cancellation(flow_id), urgent=True, connection=connection)
-        return None
-    return also_cancel(results(queue), flow_id, cancelled)
-
-
-publish_cancel.cancel_flow = _cancel

@@ -1,0 +1,33 @@
+"""Lets ``postroom schedule`` list and publish the schedules that are stored in the database."""
+
+from datetime import UTC
+
+from django.db import DatabaseError
+
+from postroom.errors import DeclarationError, PostroomError
+from postroom.runtime.extension import Extension, PlannedSchedule
+
+from .models import Schedule
+
+
+class StoredSchedules(Extension):
+    """Installed with the app ``postroom.django.schedules``."""
+
+    def schedules(self) -> list[PlannedSchedule]:
+        try:
+            return [_planned(schedule) for schedule in Schedule._default_manager.all()]
+        except DatabaseError as error:
+            raise PostroomError(f"the schedules of the database cannot be read: {error}") from error
+
+    def publish_schedule(self, name: str) -> str:
+        return Schedule._default_manager.get(name=name).publish()
+
+
+def _planned(schedule: Schedule) -> PlannedSchedule:
+    try:
+        times = str(schedule.times())
+    except DeclarationError:  # then it has a problem too
+        times = schedule.every
+    latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
+    following = following if schedule.enabled else None
+    return PlannedSchedule(schedule.queue, times, latest, following, schedule.name, schedule.problem)

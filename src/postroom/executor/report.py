@@ -1,0 +1,88 @@
+"""Sends the outcomes of events to the consumer."""
+
+import threading
+import time
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Final
+
+from .memory import peak
+from .protocol import FINISHED, Done, Failed, Item, Scoreboard
+from .runner import QueueRunner
+
+MOST_TOGETHER: Final = 100  # events that are reported in one message
+SLOW: Final = 0.005  # seconds from which the outcome of an event does not wait for others
+LONGEST: Final = 0.05  # seconds for which an outcome waits for others, if the next event takes long
+
+
+class Report:
+    """Sends the outcomes of ``runner`` to the consumer: successes together, all others at once. Any of the queue's
+    threads may use it. ``waiting`` has an item while outcomes wait for others: somebody must call ``flush`` soon.
+    ``measures_memory``: it also says how much memory this process has used. ``errors``: gets the exceptions
+    too, by the place of their event, for somebody in this process. An outcome contains only their text."""
+
+    def __init__(
+        self,
+        runner: QueueRunner,
+        scoreboard: Scoreboard,
+        send: Callable[[Done | Failed], None],
+        waiting: "SimpleQueue[None] | None" = None,
+        measures_memory: bool = False,
+        errors: dict[int, BaseException] | None = None,
+    ) -> None:
+        self.waiting = SimpleQueue() if waiting is None else waiting
+        self.measures_memory = measures_memory
+        self.errors = errors
+        self.runner = runner
+        self.scoreboard = scoreboard
+        self._send = send
+        self._lock = threading.Lock()
+        self._places: list[int] = []
+        self._seconds = 0.0
+
+    def settle(
+        self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
+    ) -> None:
+        """One event was consumed, raised ``error``, or has this ``reply``."""
+        seconds, place = time.monotonic() - started, item.place
+        if error is not None:
+            if self.errors is not None:
+                self.errors[place] = error
+            failed = self.runner.failed(item, error, seconds)
+            with self._lock:
+                self._flush()
+                self._send(failed)
+        elif reply is not None:
+            with self._lock:
+                self._flush()
+                self._send_done([place], seconds, reply)
+        else:
+            self.scoreboard.states[place] = FINISHED
+            self.done([place], seconds, idle)
+
+    def done(self, places: list[int], seconds: float, idle: bool) -> None:
+        """These are consumed, and marked so. They are reported at once if they took over 5 ms or no other event waits
+        (``idle``), and otherwise with the next ones."""
+        slow = seconds >= SLOW
+        with self._lock:
+            if slow:  # alone, so that the log can say how long it took
+                self._flush()
+            self._places += places
+            self._seconds += seconds
+            if slow or idle or len(self._places) >= MOST_TOGETHER:
+                self._flush()
+            elif self.waiting.empty():
+                self.waiting.put(None)
+
+    def flush(self) -> None:
+        """Sends the outcomes that wait for others."""
+        with self._lock:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._places:
+            self._send_done(self._places, self._seconds)
+            self._places, self._seconds = [], 0.0
+
+    def _send_done(self, places: list[int], seconds: float, reply: bytes | None = None) -> None:
+        self._send(Done(self.runner.name, places, seconds, peak() if self.measures_memory else 0, reply))

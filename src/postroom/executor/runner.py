@@ -1,0 +1,224 @@
+"""Starts a queue's worker, composes its extensions, and decodes its events."""
+
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Container
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NoReturn
+
+from postroom.errors import Unsupported
+from postroom.queues.assign import Assignment
+from postroom.runtime.attempt import Attempt, running
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import current
+from postroom.wire import headers as h
+from postroom.wire.codec import BadBody, parse
+from postroom.wire.event import event_of
+from postroom.wire.message import Headers
+from postroom.wire.reply import encoded
+
+from .failure import Expired, Undecodable, failure
+from .protocol import Failed, Item
+
+
+class QueueRunner:
+    """A queue's worker, wrapped in the extensions that apply to it. ``handler`` runs an attempt, and is a coroutine
+    function if the worker is async. ``around_delivery`` creates the context managers that surround each delivery.
+
+    Each event begins with a copy of ``context``. It has the context variables that imports and the worker's ``start``
+    have set, so what one event sets never reaches the next."""
+
+    def __init__(self, assignment: Assignment, clock: Callable[[], float] | None = None) -> None:
+        """Starts the worker. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
+        replaces that of the runtime."""
+        self.queue = assignment.queue
+        self.name = name = assignment.queue.name
+        self.options = assignment.options
+        self.kind = assignment.kind
+        self.clock = clock or current().clock
+        self._retry_rules = assignment.retry_rules
+        self._decode = assignment.queue.codec.decode
+        self._worker: Any = None
+        consume: Callable[[Any], Any] = assignment.target
+        self.context = copy_context()
+        if inspect.isclass(assignment.target):
+            self._worker = self.context.run(assignment.target)
+            consume = self._worker.consume_batch if self.kind == "batch" else self._worker.consume
+            self.context.run(self._worker.start)
+        self._extensions, self._wanted = current().extensions, assignment.extensions
+        # This is the innermost handler: a child that the worker forks must not end the transaction around it.
+        self.handler = (_in_this_process_async if self.kind == "async" else _in_this_process)(consume)
+        try:
+            for extension in reversed(self._select(Extension.wrap)):
+                self.handler = extension.wrap(name, self.handler)
+        except BaseException:
+            self.stop()
+            raise
+        self.around_delivery = [
+            partial(each.around_delivery, name) for each in self._select(Extension.around_delivery)
+        ]
+        self.maintenance = [partial(each.maintain, name) for each in self._select(Extension.maintain)]
+        """What is to be called about once a second, on a thread that runs no worker."""
+        self._admitting = self._select(Extension.admit)
+
+    def run(self, item: Item, restart_time_limit: Callable[[], None]) -> bytes | None:
+        """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""
+        payload = self.open(item)
+        attempt = Attempt(self.name, (item,), (event_of(self.name, item),), payload, self.clock, restart_time_limit)
+        running.set(attempt)
+        returned = self.handler(attempt)
+        return self.hand_on(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
+
+    def call(self, attempt: Attempt) -> Any:
+        """Makes this the running attempt of the current context, and calls the handler."""
+        running.set(attempt)
+        return self.handler(attempt)
+
+    def hand_on(self, attempt: Attempt, returned: Any) -> bytes | None:
+        """Passes on the result of an event for which somebody waits. Returns the reply if it is a request."""
+        if attempt.result_deferred:
+            return None
+        headers = attempt.messages[0].headers
+        for extension in self._select(Extension.on_result, headers):
+            extension.on_result(attempt, returned)
+        return encoded(returned) if h.REPLY_TO in headers else None
+
+    def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
+        """Returns the outcome of an event that has raised ``error``, after the extensions have seen it."""
+        attempt = running.get()
+        checkpointed = attempt is not None and attempt.messages[0] is item and attempt.checkpointed
+        failed = failure(self.name, item.place, error, seconds, self._retry_rules, checkpointed)
+        for extension in self._select(Extension.on_failure, item.headers):
+            extension.on_failure(self.name, item, error, failed)
+        return failed
+
+    def open(self, item: Item) -> Any:
+        """Returns the payload of an event that may run. Raises Expired, Unsupported, Undecodable, and whatever an
+        extension's ``admit`` or the application's own decoding raises."""
+        headers, admitting = item.headers, self._admitting
+        if headers:
+            self._check(headers)
+            if not self._extensions.headers.isdisjoint(headers):
+                admitting = self._select(Extension.admit, headers)
+        for extension in admitting:
+            extension.admit(self.name, item)
+        return self.decode(item.body, headers)
+
+    def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
+        return self._extensions.select(hook, self._wanted, headers)
+
+    def _check(self, headers: Headers) -> None:
+        deadline = h.moment(headers, h.DEADLINE)
+        if deadline is not None and (late := self.clock() - deadline) >= 0:
+            raise Expired(
+                f"nobody has waited for its reply for {late:.1f} s"
+                if h.REPLY_TO in headers
+                else f"it expired {late:.1f} s ago"
+            )
+        if self.kind == "batch" and h.awaits_result(headers):
+            raise Unsupported(
+                f"queue {self.name!r} has a batch worker, which returns no results; publish to it instead"
+            )
+
+    def decode(self, body: bytes, headers: Headers) -> Any:
+        """The payload. Raises Undecodable."""
+        version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
+        try:
+            if version < self.queue.version:
+                return self._upgraded(body, version)
+            return self._decode(body)
+        except BadBody as error:
+            if version > self.queue.version:
+                known = f"its payload has version {version}, and this worker knows version {self.queue.version}"
+                raise Undecodable(f"{known}: {error}", "newer") from error
+            raise Undecodable(str(error), "rubbish") from error
+
+    def _upgraded(self, body: bytes, version: int) -> Any:
+        assert self.queue.upgrade is not None
+        data = parse(body)
+        try:
+            data = self.queue.upgrade(data, version)
+        except Exception as error:
+            raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
+        return self.queue.codec.convert(data)
+
+    def stop(self) -> None:
+        """Lets the worker close what it opened."""
+        if self._worker is not None:
+            self.context.run(self._worker.stop)
+
+
+_forks = 0
+"""How many forks lie between this process and the one that imported this module. Quicker than asking for the pid."""
+
+
+def _forked() -> None:
+    global _forks
+    _forks += 1
+
+
+os.register_at_fork(after_in_child=_forked)
+
+
+def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
+    """Returns the handler for a worker, which may fork. If a child returns, it ends here, as a script does: with
+    status 0, with that of ``sys.exit``, or with a traceback and status 1. Transactions, connections and the event
+    belong to its parent."""
+    forks = _forks
+
+    def consume(attempt: Attempt) -> Any:
+        try:
+            returned = worker(attempt.payload)
+        finally:
+            if _forks != forks:
+                _end(sys.exception())
+        if returned is not None:
+            _refuse_what_never_ran(returned)
+        return returned
+
+    return consume
+
+
+def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
+    """Returns the same handler for an async worker."""
+    forks = _forks
+
+    async def consume(attempt: Attempt) -> Any:
+        try:
+            return await worker(attempt.payload)
+        finally:
+            if _forks != forks:
+                _end(sys.exception())
+
+    return consume
+
+
+def _end(error: BaseException | None) -> NoReturn:
+    status = 1
+    try:
+        if error is None:
+            status = 0
+        elif not isinstance(error, SystemExit):
+            traceback.print_exception(error)
+        elif error.code is None or isinstance(error.code, int):
+            status = error.code or 0
+        else:
+            print(error.code, file=sys.stderr)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status & 0xFF)
+
+
+def _refuse_what_never_ran(returned: Any) -> None:
+    """Raises TypeError if the worker returned a coroutine or a generator, as an async function behind a decorator
+    does. It has not run, and its event would be lost."""
+    if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        kind = "coroutine" if inspect.iscoroutine(returned) else type(returned).__name__
+        close = getattr(returned, "close", None)
+        if close is not None:
+            close()
+        raise TypeError(f"the worker returned a {kind}, so it has not run: assign the async function itself")

@@ -1,0 +1,94 @@
+"""The place of one running event in an executor, and its soft time limit."""
+
+import ctypes
+import threading
+from collections.abc import Callable
+
+from postroom.queues.signals import EventCancelled, TimeLimitReached
+
+from . import stack
+from .protocol import Scoreboard
+
+
+class Slot:
+    """One of the events that an executor consumes at a time, and its soft time limit. The consumer measures the time
+    on the scoreboard, and sends a signal; then ``enforce`` raises TimeLimitReached in the worker. In the same way it
+    raises EventCancelled if somebody cancels the event.
+
+    ``arm`` comes before the worker runs, and ``disarm`` right after it: from then on nothing is raised. ``vacate``
+    comes when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at
+    the hard limit. ``started``: when the latest event was armed, in monotonic seconds. ``stack`` returns where the
+    worker is; any thread may call it.
+    """
+
+    def __init__(self, scoreboard: Scoreboard, slot: int, timeout: float | None) -> None:
+        self._scoreboard = scoreboard
+        self._slot = slot
+        self.timeout = timeout
+        self.started = 0.0
+        # Re-entrant, because the signal's handler may interrupt the thread that holds it.
+        self._lock = threading.RLock()
+        self._armed = False
+        self._fired: BaseException | None = None
+        self.interrupt: Callable[[], None] = self._interrupt_thread
+        self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
+        self._thread = threading.get_ident()
+
+    def arm(self, place: int) -> None:
+        """The calling thread begins with this event."""
+        self._thread = threading.get_ident()
+        self._fired = None
+        self.started = self._scoreboard.occupy(self._slot, place)
+        self._armed = True
+
+    def restart(self) -> None:
+        """The event has its whole time limit again."""
+        self._fired = None
+        self._scoreboard.occupy(self._slot, self.place)
+
+    def disarm(self) -> BaseException | None:
+        """The worker has ended. Returns what ``enforce`` raised in it."""
+        with self._lock:
+            self._armed = False
+        if self._fired is not None and self._thread != threading.main_thread().ident:
+            # The exception may still be on its way to this thread: cancel it.
+            _raise_in_thread(self._thread, None)
+        return self._fired
+
+    @property
+    def place(self) -> int:
+        """Of the event in it; 0 if the slot is idle."""
+        return self._scoreboard.occupant(self._slot)[0]
+
+    def vacate(self) -> None:
+        """The slot is idle."""
+        self._scoreboard.vacate(self._slot)
+
+    def enforce(self, now: float) -> None:
+        """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
+        Called on the main thread, by the signal's handler."""
+        with self._lock:
+            place, since = self._scoreboard.occupant(self._slot)
+            if not self._armed or not place or isinstance(self._fired, EventCancelled):
+                return
+            if self._scoreboard.is_to_end(self._slot, since):
+                self._fired = EventCancelled("somebody has cancelled this event")
+            elif self._fired is None and self.timeout is not None and now - since >= self.timeout:
+                self._fired = TimeLimitReached(f"over its limit of {self.timeout:g} s")
+            else:
+                return
+            self.interrupt()
+
+    def _interrupt_thread(self) -> None:
+        assert self._fired is not None
+        if self._thread == threading.main_thread().ident:
+            raise self._fired
+        _raise_in_thread(self._thread, type(self._fired))
+
+
+def _raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
+    """Raises ``error`` at the thread's next bytecode. None cancels what has not been raised yet.
+    (https://docs.python.org/3/c-api/init.html#c.PyThreadState_SetAsyncExc)"""
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(
+        ctypes.c_ulong(thread), None if error is None else ctypes.py_object(error)
+    )

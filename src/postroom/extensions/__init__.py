@@ -1,0 +1,19 @@
+"""The built-in features. Each reaches the core only through ``runtime.extension.Extension``.
+
+A process imports one only when something in ``CATALOG`` asks for it. Among those that wrap the same worker, an
+earlier entry is the outer one: so the transaction of ``once`` also stores a kept result.
+"""
+
+from typing import Final
+
+from postroom.runtime.extensions import Builtin
+from postroom.wire import headers as h
+
+CATALOG: Final = (
+    Builtin("django_guard", f"{__name__}.django_guard:DjangoGuard", module="django.apps"),
+    Builtin("sentry", f"{__name__}.sentry:Sentry", module="sentry_sdk"),
+    Builtin("tracing", f"{__name__}.tracing:Tracing", module="opentelemetry.sdk.trace"),
+    Builtin("once", f"{__name__}.once:Once", header=h.CANCELS),
+    Builtin("results", f"{__name__}.results.outcomes:KeptResults"),
+    Builtin("flows", f"{__name__}.flows.extension:Flows", header=h.STEP, stores_state=True),
+)

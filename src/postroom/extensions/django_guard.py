@@ -1,0 +1,49 @@
+"""Refuses the broker in a Django project that lacks the app ``postroom.django``, or whose test would use the real
+one.
+
+This module is not part of that app, because it has to work exactly when the app is missing.
+"""
+
+import sys
+
+from postroom.brokers.base import Broker
+from postroom.errors import SettingsError
+from postroom.runtime.extension import Extension
+from postroom.settings import Settings
+from postroom.url import masked
+
+
+class DjangoGuard(Extension):
+    """Loaded in any process that has imported Django."""
+
+    def on_connect(self, settings: Settings, broker: Broker) -> None:
+        """Raises SettingsError for either mistake. A real worker would run the events that a test publishes."""
+        apps = getattr(sys.modules["django.apps"], "apps", None)
+        if apps is None or not apps.ready:
+            return
+        source = settings.sources["broker"]
+        if not apps.is_installed("postroom.django"):
+            if source == "default" or hasattr(sys.modules["django.conf"].settings, "POSTROOM"):
+                raise SettingsError(
+                    '"postroom.django" is not in INSTALLED_APPS: add it, or the setting POSTROOM and your '
+                    "transactions would count for nothing"
+                )
+            return
+        chosen_for_tests = settings.for_tests or source.startswith(("environment", "flag"))
+        if broker.other_processes and not chosen_for_tests and in_a_test():
+            raise SettingsError(
+                f"this test would use the broker of the settings, {masked(settings.broker)}: give it queues in "
+                "memory by PostroomMixin or the fixture postroom, or name a broker for tests in the variable "
+                "POSTROOM_BROKER"
+            )
+
+
+_tested = False
+
+
+def in_a_test() -> bool:
+    """Returns whether Django's runner or pytest-django has called ``setup_test_environment``. It stays true after the
+    tests have ended, because threads may still be publishing what they have committed."""
+    global _tested
+    _tested = _tested or hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    return _tested

@@ -1,0 +1,112 @@
+"""``once=True``: the worker runs in a transaction that also records its event's id, unless that is recorded
+already."""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from msgspec import structs
+
+from postroom.errors import DeclarationError, PostroomError, Unsupported
+from postroom.queues import registry
+from postroom.queues.signals import Drop, Retry
+from postroom.runtime.attempt import Attempt, running
+from postroom.runtime.database import Inbox
+from postroom.runtime.extension import CancelRequest, Extension, Handler
+from postroom.runtime.runtime import current
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+log = logging.getLogger("postroom")
+
+
+class Once(Extension):
+    """Applies to workers declared ``once=True``, and to events that cancel another event."""
+
+    def __init__(self) -> None:
+        self._inboxes: dict[str, Inbox] = {}  # of the workers that have started
+
+    def check(self, queue: str) -> None:
+        """Raises DeclarationError if the application has no database for the records."""
+        _inbox(queue)
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Raises PostroomError if the table of the records is missing."""
+        inbox = self._inboxes[queue] = _inbox(queue)
+        inbox.start()
+
+        def run_once(attempt: Attempt) -> Any:
+            return inbox.recording([event.id for event in attempt.events], partial(_run_new, handler, attempt))
+
+        return run_once
+
+    def admit(self, queue: str, message: Message) -> None:
+        """Refuses a request, whose second delivery would get no reply, and carries out a cancellation."""
+        inbox = self._inboxes.get(queue)
+        if inbox is not None and h.awaits_result(message.headers):
+            raise Unsupported(
+                f"queue {queue!r} has a worker declared once=True, which returns no results for requests and flows; "
+                "publish to it instead"
+            )
+        if message.headers.get(h.CANCELS) is not True:
+            return
+        if inbox is None:
+            raise Drop("it cancels an event, which can still run, because the worker is not once=True")
+        new = inbox.recording([message.id], bool)
+        raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
+
+    def maintain(self, queue: str) -> None:
+        """Deletes expired records."""
+        self._inboxes[queue].tidy()
+
+    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+        """Records the event as done, so that the answer is certain on every broker."""
+        if request.running or request.connection is not None:
+            return proceed()
+        inbox = _inbox(request.queue)
+        inbox.start()
+
+        def cancel_if_new(new: list[int]) -> bool:
+            if new:
+                proceed()  # in this transaction, so that both happen or neither
+            return bool(new)
+
+        try:
+            return bool(inbox.recording([request.event_id], cancel_if_new))
+        except Retry as error:
+            raise PostroomError(
+                f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
+            ) from error
+
+
+def _inbox(queue: str) -> Inbox:
+    database = current().database
+    if database is None:
+        raise DeclarationError(
+            f"queue {queue!r} has a worker declared once=True, which needs Django's transactions: run it in a Django "
+            "project that has postroom.django installed, or remove once=True and make consume idempotent"
+        )
+    return database.inbox(queue, registry.assignments()[queue].options.using)
+
+
+def _run_new(handler: Handler, attempt: Attempt, new: list[int]) -> Any:
+    """Runs the worker with the events at these indexes, and skips the others."""
+    if len(new) == len(attempt.events):
+        return handler(attempt)
+    for index in set(range(len(attempt.events))).difference(new):
+        text = "%s %s was consumed before: it is acknowledged without running again"
+        log.info(text, attempt.queue, attempt.events[index].id)
+    if not new:
+        return None
+    rest = structs.replace(
+        attempt,
+        messages=[attempt.messages[index] for index in new],
+        events=tuple(attempt.events[index] for index in new),
+        payload=[attempt.payload[index] for index in new],
+    )
+    token = running.set(rest)
+    try:
+        return handler(rest)
+    finally:
+        running.reset(token)

@@ -1,0 +1,69 @@
+"""Reports events that are given up to Sentry, if the application has initialised its SDK."""
+
+import logging
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from postroom.policy.verdict import Ack, Bury, FailedAttempt, Limits, Moment, after_failure
+from postroom.queues import registry
+from postroom.runtime.extension import Extension
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+log = logging.getLogger("postroom")
+
+
+class Sentry(Extension):
+    """No hook raises: a report that fails is logged."""
+
+    @contextmanager
+    def around_delivery(self, queue: str) -> Iterator[None]:
+        """Gives each event its own scope, so that its breadcrumbs and tags do not appear in reports of others."""
+        sdk = _initialised_sdk()
+        if sdk is None:
+            yield
+            return
+        with sdk.isolation_scope() as scope:
+            scope.set_tag("queue", queue)
+            yield
+
+    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
+        """Reports the error if the event is not retried: it has no attempt left, or it is a request."""
+        sdk = _initialised_sdk()
+        if sdk is None:
+            return
+        try:
+            declared = registry.queue(queue)
+            limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
+            verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
+            if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind == "failed"):
+                with sdk.new_scope() as scope:
+                    scope.set_tag("event", message.id)
+                    scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS) + 1))
+                    sdk.capture_exception(error)
+        except Exception:
+            log.warning("the failure of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
+
+    def on_crash(self, queue: str, message: Message) -> None:
+        """Reports the reason of the dead letter as a message, because there is no exception."""
+        sdk = _initialised_sdk()
+        if sdk is None:
+            return
+        try:
+            with sdk.new_scope() as scope:
+                scope.set_tag("queue", queue)
+                scope.set_tag("event", message.id)
+                scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS)))
+                scope.fingerprint = ["postroom", "crash", queue]
+                sdk.capture_message(f"{queue}: {h.text(message.headers, h.REASON)}", "error")
+        except Exception:
+            log.warning("the crash of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
+
+
+def _initialised_sdk() -> Any:
+    """Returns the SDK, or None if the application has not initialised it. Version 1 of the SDK is not supported."""
+    sdk: Any = sys.modules.get("sentry_sdk")
+    return sdk if hasattr(sdk, "is_initialized") and sdk.is_initialized() else None

@@ -1,0 +1,58 @@
+"""The attempt that is running in the current context."""
+
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from msgspec import Struct
+
+from postroom.wire.event import Event
+from postroom.wire.message import Message
+
+
+class Attempt(Struct, eq=False):
+    """One call of a worker, with one event or with a batch.
+
+    ``messages`` are the events as the broker stores them, with Postroom's own headers. ``payload`` is the worker's
+    argument: a list for a batch worker. ``clock`` returns seconds since the epoch, and runs ahead in tests.
+    ``restart_time_limit`` gives a synchronous worker its whole time limit again.
+
+    An extension may set two flags. ``checkpointed``: this attempt has stored progress, so earlier failures no longer
+    count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its result.
+    """
+
+    queue: str
+    messages: Sequence[Message]
+    events: tuple[Event, ...]
+    payload: Any
+    clock: Callable[[], float]
+    restart_time_limit: Callable[[], None]
+    checkpointed: bool = False
+    result_deferred: bool = False
+
+
+running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)
+
+
+def current_attempt() -> Attempt:
+    """Returns the running attempt. Raises LookupError outside a worker."""
+    attempt = running.get()
+    if attempt is None:
+        raise LookupError("no worker is running here")
+    return attempt
+
+
+def current_event() -> Event:
+    """Returns the event that is being consumed here. Raises LookupError outside ``consume``, and in a batch of
+    several events, which ``current_events`` returns."""
+    attempt = running.get()
+    events = () if attempt is None else attempt.events
+    if len(events) != 1:
+        raise LookupError(f"{len(events)} events are in hand here; current_event() is for one at a time")
+    return events[0]
+
+
+def current_events() -> tuple[Event, ...]:
+    """Returns the events that are being consumed here, in the order of the batch. Empty outside ``consume``."""
+    attempt = running.get()
+    return () if attempt is None else attempt.events

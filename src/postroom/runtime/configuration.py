@@ -1,0 +1,146 @@
+"""Where settings come from.
+
+A command's flag overrides the environment, which overrides ``configure(...)`` (in Django: ``POSTROOM``), which
+overrides the default.
+"""
+
+import copy
+import itertools
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from postroom.errors import SettingsError, did_you_mean
+from postroom.settings import DEFAULT_BROKER, DJANGO, PARSERS, SETTINGS, Settings, names_database
+from postroom.url import absolute, checked_namespace, in_namespace
+
+from .database import ApplicationDatabase
+
+_versions = itertools.count()
+
+
+class Configuration:
+    """The sources of the settings, and the application's ``database``, which the setting ``broker`` may name.
+
+    ``version`` changes with each of them, so that objects built from older settings can be built again.
+    """
+
+    def __init__(self) -> None:
+        self.version = next(_versions)
+        self.database: ApplicationDatabase | None = None
+        self._configured: dict[str, object] = {}
+        self._configured_by = "default"
+        self._base_dir: str | None = None
+        self._flags: dict[str, object] = {}
+
+    def use(
+        self,
+        given: Mapping[str, object],
+        base_dir: str | os.PathLike[str],
+        source: str,
+        database: ApplicationDatabase | None = None,
+    ) -> None:
+        """Replaces the application's settings. A framework also passes its database. Raises SettingsError."""
+        if not isinstance(base_dir, str | os.PathLike):
+            raise SettingsError(f"base_dir of {source} must be the path of a folder, not {base_dir!r:.80}")
+        settings = {name.lower(): value for name, value in given.items()}
+        for name in settings:
+            if name not in SETTINGS:
+                raise SettingsError(f"unknown setting {name!r} in {source}{did_you_mean(name, SETTINGS)}")
+        self._configured, self._base_dir, self._configured_by = settings, os.fspath(base_dir), source
+        self.database = database or self.database
+        self.version = next(_versions)
+
+    def override(self, flags: Mapping[str, object]) -> None:
+        """Adds settings from a command's flags. The value None removes one."""
+        self._flags = {**self._flags, **flags}
+        self.version = next(_versions)
+
+    def copy(self) -> "Configuration":
+        """Returns an independent configuration with the same sources."""
+        return copy.copy(self)
+
+    def settings(self) -> Settings:
+        """Returns the current settings. Raises SettingsError when one of them is malformed."""
+        from pathlib import Path
+
+        base = self._base_dir or str(Path.cwd())
+        values: dict[str, object] = {}
+        sources = {"base_dir": self._configured_by}
+        for name in SETTINGS:
+            value, sources[name] = self._given(name)
+            if value is not None:
+                values[name] = value
+        broker = values.get("broker", DEFAULT_BROKER)
+        if not isinstance(broker, str):
+            raise SettingsError(f"the setting broker must be a URL in text, not {type(broker).__name__}")
+        database, for_tests = None, False
+        if names_database(broker):
+            database = broker
+            broker, for_tests = self.url_of_database(broker)
+        namespace = checked_namespace(values.get("namespace", ""), sources["namespace"])
+        secrets = values.get("secrets") if database is None else None  # its login is the framework's
+        if secrets is not None and not isinstance(secrets, str | os.PathLike):
+            raise SettingsError(f"secrets from {sources['secrets']} must be the path of a file, not {secrets!r:.80}")
+        others: dict[str, Any] = {
+            name: PARSERS[name](value, sources[name]) if name in PARSERS else str(value)
+            for name, value in values.items()
+            if name not in ("broker", "namespace", "secrets", "publish_timeout")
+        }
+        return Settings(
+            broker=in_namespace(
+                absolute(broker, str(Path.cwd()) if sources["broker"] == "flag" else base), namespace
+            ),
+            database=database,
+            for_tests=for_tests,
+            namespace=namespace or None,
+            secrets=None if secrets is None else str(Path(base, os.fspath(secrets))),
+            publish_timeout=self.publish_timeout(),
+            base_dir=base,
+            sources=sources,
+            **others,
+        )
+
+    def program(self) -> str:
+        """Returns a name for this process: that of the application, or of the script if the settings name none."""
+        app, _ = self._given("app")
+        if app is not None:
+            return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0] if app == DJANGO else str(app)
+        from pathlib import Path
+
+        script = Path(sys.argv[0] if sys.argv else "")
+        return script.parent.name if script.name == "__main__.py" else script.name or "python"
+
+    def publish_timeout(self) -> float:
+        """Returns this one setting. Unlike ``settings``, it imports nothing. Raises SettingsError."""
+        value, source = self._given("publish_timeout")
+        if value is None:
+            return 5.0
+        try:
+            seconds = float(value)  # type: ignore[arg-type]
+        except (TypeError, ValueError):
+            seconds = -1.0
+        if not 0 < seconds <= 3600:
+            raise SettingsError(f"publish_timeout from {source} is {value!r}: give seconds, above 0 and up to 3600")
+        return seconds
+
+    def url_of_database(self, broker: str) -> tuple[str, bool]:
+        """Returns the URL for ``database`` or ``database:NAME``, and ``Settings.for_tests``. Raises SettingsError."""
+        if self.database is None:
+            raise SettingsError(
+                'the broker "database" is that of a Django project; here write postgresql://user@host/database'
+            )
+        return self.database.broker_url(broker.partition(":")[2])
+
+    def _given(self, name: str) -> tuple[object, str]:
+        """Returns the value of a setting and its source. The value is None if no source has one."""
+        variable = f"POSTROOM_{name.upper()}"
+        for value, source in (
+            (self._flags.get(name), "flag"),
+            (os.environ.get(variable) or None if name != "programs" else None, f"environment ({variable})"),
+            (self._configured.get(name), self._configured_by),
+        ):
+            if value is not None:
+                return value, source
+        return None, "default"

@@ -1,0 +1,64 @@
+"""What Postroom needs from the application's database: to join a transaction, to record an id once, and to keep
+results.
+
+``postroom.django`` implements it. In other programs ``Runtime.database`` is None.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from postroom.brokers.base import ResultsTable
+from postroom.wire.message import Message
+
+
+class Inbox(Protocol):
+    """The deduplication records of one queue in one database. Any thread may use it."""
+
+    def start(self) -> None:
+        """Raises PostroomError if nothing can be recorded there yet, for example before a migration."""
+
+    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
+        """Calls ``do`` in a transaction that first records these ids, and returns its result. An exception rolls
+        everything back. ``do`` receives the indexes of the ids that are new; of a repeated id, only the first.
+
+        Do not implement this with a generator-based context manager. If a time limit interrupts one before its exit,
+        the exit runs during garbage collection, inside the transaction of an unrelated event."""
+
+    def tidy(self) -> None:
+        """Deletes some expired records if a cleanup is due, which can take a moment. Does nothing in a
+        transaction."""
+
+
+class ApplicationDatabase(Protocol):
+    """The databases of an application. ``using`` names one of them, and None is the default one."""
+
+    def __hash__(self) -> int: ...
+
+    # Joining a transaction
+
+    def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
+        """Publishes as part of the open transaction, or at once if there is none."""
+
+    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
+        """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
+
+    def open_transactions(self) -> int:
+        """Returns how many transactions are open on this thread, whether nested or on several databases."""
+
+    def outboxes(self) -> Sequence[Any]:
+        """Returns the databases that have an outbox, each as a ``relay.sources.Source``."""
+
+    def open_outbox(self, name: str) -> Any:
+        """Opens the outbox of the database with this name, as ``Source.open`` does."""
+
+    def broker_url(self, using: str) -> tuple[str, bool]:
+        """Returns the URL of a database that is the broker too, and whether it has been given another name, as by a
+        test runner. ``using`` is empty for the default database. Raises SettingsError."""
+
+    # Recording an id once, and keeping results
+
+    def inbox(self, queue: str, using: str | None) -> Inbox:
+        """Returns the inbox of a queue, without connecting. Raises DeclarationError."""
+
+    def results(self, using: str | None) -> ResultsTable:
+        """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""

@@ -1,0 +1,120 @@
+"""The extension protocol: the only way in which a feature or the application's middleware reaches the core.
+
+An extension overrides the hooks that it needs, and the core calls no others. On the way of an event these are::
+
+    around_delivery
+    ├── admit                       before the payload is decoded
+    ├── wrap                        the composed handlers, and within them the worker
+    ├── on_result                   if somebody waits for what the worker has returned
+    └── on_failure                  if any of the above has raised
+
+    around_burial                   later, in a process that runs no workers
+    └── on_crash, on_buried
+
+Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
+from typing import Any
+
+from msgspec import Struct
+
+from postroom.brokers.base import Broker
+from postroom.policy.verdict import FailedAttempt
+from postroom.settings import Settings
+from postroom.wire.message import Message
+
+from .attempt import Attempt
+
+Handler = Callable[[Attempt], Any]
+"""Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
+
+
+class CancelRequest(Struct, frozen=True):
+    """The arguments of a call to ``cancel_event``."""
+
+    queue: str
+    event_id: str
+    running: bool
+    connection: Any
+
+
+class PlannedSchedule(Struct):
+    """A schedule, as ``postroom schedule`` lists it.
+
+    ``latest`` is the time of its latest event, or None if there was none. ``next`` is None if it is paused. ``name``
+    is None for a schedule of ``assign_queue``. ``problem`` says why it cannot publish its events.
+    """
+
+    queue: str
+    schedule: str
+    latest: datetime | None
+    next: datetime | None
+    name: str | None = None
+    problem: str = ""
+
+
+class Extension:
+    """The base class of extensions. One instance serves all queues and threads of a process."""
+
+    # In a process that publishes
+
+    def on_connect(self, settings: Settings, broker: Broker) -> None:
+        """Inspects the broker before this process first uses it. Raise SettingsError to refuse it."""
+
+    def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds a publish. It may add headers to the messages."""
+        return nullcontext()
+
+    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+        """Surrounds ``cancel_event``. ``proceed`` cancels the event in the broker, and returns the answer so far."""
+        return proceed()
+
+    # In a process that runs workers
+
+    def check(self, queue: str) -> None:
+        """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Returns the handler that runs in the place of ``handler``. Called once, when the queue's worker starts."""
+        return handler
+
+    def around_delivery(self, queue: str) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds everything that is done for an event or a batch."""
+        return nullcontext()
+
+    def admit(self, queue: str, message: Message) -> None:
+        """Inspects an event before it is decoded. An exception fails the event as if its worker had raised it."""
+
+    def on_result(self, attempt: Attempt, result: Any) -> None:
+        """Receives what the worker has returned for an event whose result somebody waits for."""
+
+    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
+        """Learns that an event was not consumed, before the consumer decides whether it is retried."""
+
+    def maintain(self, queue: str) -> None:
+        """Does periodic housekeeping for a queue. Called about once a second, on a thread that runs no worker."""
+
+    # When an event becomes a dead letter. The message has the dead letter's headers.
+
+    def around_burial(self) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds each call of ``on_crash`` and ``on_buried``."""
+        return nullcontext()
+
+    def on_crash(self, queue: str, message: Message) -> None:
+        """Learns that an event is buried because it killed its executor, which could not call ``on_failure``."""
+
+    def on_buried(self, queue: str, message: Message) -> None:
+        """Learns that an event is about to be stored as a dead letter. It may be called twice for one event."""
+
+    # In commands
+
+    def schedules(self) -> Sequence[PlannedSchedule]:
+        """Returns the schedules that this extension stores. Raises PostroomError."""
+        return ()
+
+    def publish_schedule(self, name: str) -> str:
+        """Publishes an event of one of these schedules now, and returns its id."""
+        raise KeyError(name)

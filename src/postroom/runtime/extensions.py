@@ -1,0 +1,75 @@
+"""The extensions of a process: those that were installed, and built-in ones, which are imported when first needed."""
+
+import sys
+from collections.abc import Callable, Collection, Container, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from importlib import import_module
+from typing import Any
+
+from msgspec import Struct
+
+from .extension import Extension
+
+
+class Builtin(Struct, frozen=True):
+    """A built-in extension. ``path`` is its module and class, separated by a colon.
+
+    It applies to a worker whose declaration asks for ``name``, and to any event that has ``header``. With ``module``,
+    it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
+    an event outside the queue, so it is asked to cancel even in a process that has not imported the worker.
+    """
+
+    name: str
+    path: str
+    header: str | None = None
+    module: str | None = None
+    stores_state: bool = False
+
+
+class Extensions:
+    """Selects the extensions that apply, outermost first: the built-in ones that a module has triggered, the
+    installed ones in their order, and then the built-in ones that a declaration or a header asks for."""
+
+    def __init__(self, catalog: Sequence[Builtin], installed: Sequence[Extension] = ()) -> None:
+        self.headers = frozenset(each.header for each in catalog if each.header is not None)
+        """The headers that trigger a built-in extension."""
+        self.for_unknown_workers = tuple(each.name for each in catalog if each.stores_state)
+        """The names to select when an event is cancelled and its worker is not known here."""
+        self.installed = list(installed)
+        self._catalog = catalog
+        self._by_module = [each for each in catalog if each.module is not None]
+        self._loaded: dict[str, Extension] = {}
+
+    def install(self, extension: Extension) -> None:
+        """Adds an extension for all queues. Workers that have already started are not wrapped again."""
+        self.installed.append(extension)
+
+    def select(
+        self, hook: Callable[..., Any], names: Collection[str] = (), headers: Container[str | None] = ()
+    ) -> list[Extension]:
+        """Returns the extensions that override ``hook``, which is a method of ``Extension``. ``names`` are the
+        built-in ones that the queue's worker asks for, and ``headers`` are those of the event."""
+        found = [self._load(each) for each in self._by_module if each.module in sys.modules] + self.installed
+        if names or headers:
+            found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
+        return [each for each in found if getattr(type(each), hook.__name__) is not hook] if found else found
+
+    def copy(self) -> "Extensions":
+        """Returns an independent collection with the same installed extensions."""
+        return Extensions(self._catalog, self.installed)
+
+    def _load(self, builtin: Builtin) -> Extension:
+        if builtin.name not in self._loaded:
+            module, _, name = builtin.path.partition(":")
+            self._loaded.setdefault(builtin.name, getattr(import_module(module), name)())
+        return self._loaded[builtin.name]
+
+
+def entered(managers: Sequence[Callable[[], AbstractContextManager[object]]]) -> ExitStack:
+    """Creates and enters context managers in order. If one raises, those before it are exited. If one of these
+    suppresses the exception, the result has nothing to exit."""
+    with ExitStack() as stack:
+        for manager in managers:
+            stack.enter_context(manager())
+        return stack.pop_all()
+    return ExitStack()

@@ -1,0 +1,53 @@
+"""The declarations of a process. ``queues.registry`` reads them, and knows their types."""
+
+import copy
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from postroom.errors import DeclarationError
+
+
+class Registry:
+    """``queues`` and ``assignments`` are keyed by the queue's name. ``import_workers`` imports the modules of the
+    application that declare workers.
+
+    ``errors`` is None unless the process collects wrong declarations in order to report them together. Each is then
+    stored with the line that made it, instead of being raised.
+    """
+
+    def __init__(self, import_workers: Callable[[], None]) -> None:
+        self.queues: dict[str, Any] = {}
+        self.assignments: dict[str, Any] = {}
+        self.errors: list[tuple[DeclarationError, Any]] | None = None
+        self._import_workers: Callable[[], None] | None = import_workers
+        self._importing = False
+        self._lock = threading.RLock()
+
+    def find_workers_with(self, import_workers: Callable[[], None]) -> None:
+        """Replaces the function that imports the workers. A framework knows where its applications keep them."""
+        self._import_workers = import_workers
+
+    def collect_errors(self) -> None:
+        """Stores wrong declarations in ``errors`` from now on."""
+        self.errors = []
+
+    def import_workers(self) -> None:
+        """Imports the application's workers, unless that has succeeded before. Another thread waits until the import
+        has finished, and a call from the import itself returns at once."""
+        if self._import_workers is None:
+            return
+        with self._lock:
+            if self._import_workers is not None and not self._importing:
+                self._importing = True
+                try:
+                    self._import_workers()
+                    self._import_workers = None
+                finally:
+                    self._importing = False
+
+    def copy(self) -> "Registry":
+        """Returns an independent registry with the same declarations."""
+        other = copy.copy(self)
+        other.queues, other.assignments = dict(self.queues), dict(self.assignments)
+        return other

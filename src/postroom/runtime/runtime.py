@@ -1,0 +1,184 @@
+"""The runtime of this process. ``postroom/__init__.py`` assembles it, and tests swap it as a whole."""
+
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from threading import TIMEOUT_MAX
+from typing import Final
+
+from postroom.brokers import connect as brokers
+from postroom.brokers.base import Broker, Transactions
+from postroom.errors import NotPublished, SettingsError
+from postroom.settings import Settings
+from postroom.threads import apart
+from postroom.wire.message import Message
+
+from .configuration import Configuration
+from .database import ApplicationDatabase
+from .extension import Extension
+from .extensions import Extensions
+from .registry import Registry
+
+IMPORT_TIMEOUT: Final = 5.0
+"""Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter."""
+
+
+class Runtime:
+    """Holds what a process has one of. The broker is created from the settings when it is first needed.
+
+    ``clock`` tells workers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no relay
+    runs: it receives the events that ``connection=`` has written, and a commit in Django publishes on its own thread.
+    """
+
+    def __init__(
+        self,
+        configuration: Configuration,
+        registry: Registry,
+        extensions: Extensions,
+        clock: Callable[[], float] = time.time,
+        test_relay: Callable[[str, Sequence[Message]], None] | None = None,
+    ) -> None:
+        self.configuration = configuration
+        self.registry = registry
+        self.extensions = extensions
+        self.clock = clock
+        self.test_relay = test_relay
+        self._brokers: dict[int, tuple[Broker, float]] = {}  # by the version of the configuration
+        self._without_transactions = -1  # the version for which ``transactions`` has found none
+
+    @property
+    def database(self) -> ApplicationDatabase | None:
+        """The application's database, if a framework has provided one."""
+        return self.configuration.database
+
+    def copy(self) -> "Runtime":
+        """Returns a runtime in the same state, whose settings, declarations and extensions change independently."""
+        parts = self.configuration.copy(), self.registry.copy(), self.extensions.copy()
+        return Runtime(*parts, self.clock, self.test_relay)
+
+    def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
+        """Returns the broker, and the seconds that a publish may take. Raises SettingsError, and NotPublished if the
+        broker cannot be created in time for these messages."""
+        version = self.configuration.version
+        return self._brokers.get(version) or self._create_broker(version, messages)
+
+    def transactions(self) -> Transactions | None:
+        """Returns what publishes inside the application's transactions without an outbox. None if the broker cannot
+        do that, or if a test must not use it."""
+        version = self.configuration.version
+        created = self._brokers.get(version)
+        if created is None and version != self._without_transactions:
+            with suppress(SettingsError):  # it is raised when the outbox is emptied
+                if brokers.may_join_transactions(self.configuration.settings().broker):
+                    created = self.broker_for(())
+        if created is None:
+            self._without_transactions = version
+            return None
+        return created[0].transactions
+
+    def disconnect(self) -> None:
+        """Closes all connections of this runtime's broker. Its next use connects again."""
+        for created, _ in list(self._brokers.values()):
+            created.close()
+
+    def _create_broker(self, version: int, messages: Sequence[Message]) -> tuple[Broker, float]:
+        timeout = self.configuration.publish_timeout()
+        seconds = max(timeout, IMPORT_TIMEOUT)
+        try:
+            # This imports modules. A signal handler that interrupted that, and published, would find half of a
+            # module.
+            created = apart(self._checked_broker, "postroom-imports", seconds if messages else TIMEOUT_MAX), timeout
+        except TimeoutError:
+            raise NotPublished(
+                f"{len(messages)} events not published: Postroom could not import the broker's modules within "
+                f"{seconds:g} s. Either this machine is overloaded, or a signal handler publishes while it "
+                "interrupts an import: publish again later",
+                [message.id for message in messages],
+            ) from None
+        # There is no lock, because a signal handler may publish right here. A second broker has opened nothing yet.
+        created = self._brokers.setdefault(version, created)
+        for earlier in [each for each in list(self._brokers) if each < version]:
+            old = self._brokers.pop(earlier, None)
+            if old is not None:
+                old[0].close()
+        return created
+
+    def _checked_broker(self) -> Broker:
+        patcher = sys.modules.get("eventlet.patcher")
+        if patcher is not None and patcher.is_monkey_patched("thread"):
+            raise SettingsError(
+                "eventlet has replaced Python's threads, and Postroom cannot publish without them: use gevent or "
+                "threads"
+            )
+        settings = self.configuration.settings()
+        created = connect(settings.broker, settings.secrets, settings.management)
+        for extension in self.extensions.select(Extension.on_connect):
+            extension.on_connect(settings, created)
+        return created
+
+
+_current: Runtime
+
+
+def start(runtime: Runtime) -> None:
+    """Sets the first runtime of the process."""
+    global _current
+    _current = runtime
+
+
+def swap(runtime: Runtime) -> Runtime:
+    """Replaces the runtime for all threads. Disconnects the previous one, and returns it."""
+    previous = _current
+    start(runtime)
+    previous.disconnect()
+    return previous
+
+
+def current() -> Runtime:
+    """Returns the runtime of this process."""
+    return _current
+
+
+def broker() -> Broker:
+    """Returns the current broker, which connects when it is first used. Raises SettingsError."""
+    return _current.broker_for(())[0]
+
+
+def connect(
+    url: str,
+    secrets: str | None = None,
+    management: str | None = None,
+    current_url: Callable[[], str] | None = None,
+) -> Broker:
+    """Returns a new broker object, which the caller closes. The arguments are those of ``brokers.connect``."""
+    configuration = _current.configuration
+    return brokers.connect(
+        url,
+        secrets,
+        management,
+        current_url or (lambda: configuration.settings().broker),
+        program=configuration.program(),
+        publish_timeout=configuration.publish_timeout(),
+        has_database=configuration.database is not None,
+    )
+
+
+def transactions() -> Transactions | None:
+    """Returns ``Runtime.transactions`` of the current runtime."""
+    return _current.transactions()
+
+
+def settings() -> Settings:
+    """Returns the current settings. Raises SettingsError if one of them is malformed."""
+    return _current.configuration.settings()
+
+
+def publish_timeout() -> float:
+    """Returns this one setting, without importing anything. Raises SettingsError."""
+    return _current.configuration.publish_timeout()
+
+
+def override(**flags: object) -> None:
+    """Applies a command's flags, which override all other sources of settings. The value None removes one."""
+    _current.configuration.override(flags)
