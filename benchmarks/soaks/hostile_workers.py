@@ -14,7 +14,7 @@ from tests.waiting import PATIENCE
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
@@ -113,9 +113,9 @@ def _dead(broker: Broker) -> dict[str, str]:
     """Why each dead letter died, by its id."""
     reasons = {}
 
-    def keep(letter: Message) -> Fate:
+    def keep(letter: Message) -> SweepAction:
         reasons[letter.id] = h.text(letter.headers, h.REASON)
-        return Fate.KEEP
+        return SweepAction.KEEP
 
     for queue in QUEUES:
         broker.sweep_dead(queue, keep)

@@ -15,7 +15,7 @@ from tests.waiting import STARTING
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -94,6 +94,6 @@ def _soak(here: Scene, server: MailServer, faults: Faults, timeout: str, result:
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
 
 
-def _keep(reasons: list[str], letter: Message) -> Fate:
+def _keep(reasons: list[str], letter: Message) -> SweepAction:
     reasons.append(h.text(letter.headers, h.REASON))
-    return Fate.KEEP
+    return SweepAction.KEEP

@@ -10,7 +10,7 @@ from tests.waiting import PATIENCE
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
@@ -86,6 +86,6 @@ def _soak(here: Scene, seconds: int, events: int, restarts: int, broker_kills: i
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
 
 
-def _keep(letters: list[Message], letter: Message) -> Fate:
+def _keep(letters: list[Message], letter: Message) -> SweepAction:
     letters.append(letter)
-    return Fate.KEEP
+    return SweepAction.KEEP

@@ -9,7 +9,7 @@ import time
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
@@ -59,9 +59,9 @@ def _soak(here: Scene, each: int, result: Result) -> None:
     result.at_most("bad_exits", float(status != 0), 0)
 
 
-def _note(reasons: dict[str, str], letter: Message) -> Fate:
+def _note(reasons: dict[str, str], letter: Message) -> SweepAction:
     reasons[letter.id] = h.text(letter.headers, h.REASON)
-    return Fate.KEEP
+    return SweepAction.KEEP
 
 
 def _wrong(chance: random.Random, depth: int) -> bytes:

@@ -13,7 +13,7 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import kill, scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
-from postroom.brokers.base import WINDOW
+from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.live.send import EVENTS, TO
 from postroom.live.token import issue
 from postroom.live.window import position_of
@@ -30,9 +30,9 @@ def run(broker: str = "sqlite", short: bool = False) -> Result:
         configure(broker=here.url)
         publisher = here.broker()
         began = time.monotonic()
-        for number in range(events // WINDOW):
+        for number in range(events // PUBLISH_WINDOW):
             now, to = time.time(), f"channel:{number % 50}"
-            messages = [Message(new_id(), EVENT, {TO: to}, now) for _ in range(WINDOW)]
+            messages = [Message(new_id(), EVENT, {TO: to}, now) for _ in range(PUBLISH_WINDOW)]
             publisher.publish(EVENTS, messages, 0, PATIENCE)
         progress(f"{events} events were published in {time.monotonic() - began:.0f} s")
         since = position_of(publisher.newest(EVENTS))

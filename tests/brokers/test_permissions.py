@@ -19,7 +19,7 @@ from tests.consumer.stage import ROOT, Stage
 from tests.rabbit import RabbitNode
 from tests.waiting import PATIENCE, eventually
 
-from postroom.brokers.base import CANCELLED, Broker, Fate
+from postroom.brokers.base import CANCELLED, Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
@@ -258,11 +258,11 @@ def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
     def sweep(worker: Broker) -> int:
         seen = 0
 
-        def judge(_: Message) -> Fate:
+        def judge(_: Message) -> SweepAction:
             nonlocal seen
             seen += 1
             time.sleep(0.001)
-            return Fate.KEEP
+            return SweepAction.KEEP
 
         try:
             worker.sweep_dead("swept", judge)

@@ -23,7 +23,7 @@ from tests.rabbit import RabbitNode, free_ports
 from tests.waiting import PATIENCE, STARTING
 from tests.waiting import eventually as wait
 
-from postroom.brokers.base import Delivery, Fate
+from postroom.brokers.base import Delivery, SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
 from postroom.brokers.rabbitmq.amqp import tables
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
@@ -757,15 +757,15 @@ def test_a_sweep_of_five_thousand(broker: RabbitMQBroker, queue: str) -> None:
     assert broker.figures(queue).dead == 5000
     seen: list[Any] = []
 
-    def judge(letter: Message) -> Fate:
+    def judge(letter: Message) -> SweepAction:
         seen.append(letter.headers["n"])
         assert letter.headers["why"] == 1.5
-        return (Fate.KEEP, Fate.KEEP, Fate.REQUEUE, Fate.DROP)[len(seen) % 4]
+        return (SweepAction.KEEP, SweepAction.KEEP, SweepAction.REQUEUE, SweepAction.DROP)[len(seen) % 4]
 
     started = time.monotonic()
     fates = broker.sweep_dead(queue, judge)
     assert time.monotonic() - started < 60
-    assert fates == {Fate.KEEP: 2500, Fate.REQUEUE: 1250, Fate.DROP: 1250}
+    assert fates == {SweepAction.KEEP: 2500, SweepAction.REQUEUE: 1250, SweepAction.DROP: 1250}
     assert sorted(seen) == list(range(5000))
     assert broker.purge(queue) == 1250
     assert broker.purge_dead(queue) == 2500
@@ -775,8 +775,8 @@ def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> No
     broker.publish(queue, [message() for _ in range(20)], 0, 30)
     bury_all(broker, queue, 20)
     with ThreadPoolExecutor(4) as threads:
-        sweeps = [threads.submit(broker.sweep_dead, queue, lambda _: Fate.KEEP) for _ in range(4)]
-        assert [sweep.result()[Fate.KEEP] for sweep in sweeps] == [20] * 4
+        sweeps = [threads.submit(broker.sweep_dead, queue, lambda _: SweepAction.KEEP) for _ in range(4)]
+        assert [sweep.result()[SweepAction.KEEP] for sweep in sweeps] == [20] * 4
 
 
 def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -784,12 +784,12 @@ def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monk
     broker.publish(queue, [message()], 0, 30)
     bury_all(broker, queue, 1)
 
-    def judge(_: Message) -> Fate:
+    def judge(_: Message) -> SweepAction:
         with pytest.raises(BrokerError, match="another program is looking"):
-            broker.sweep_dead(queue, lambda _: Fate.KEEP)
-        return Fate.KEEP
+            broker.sweep_dead(queue, lambda _: SweepAction.KEEP)
+        return SweepAction.KEEP
 
-    async def in_a_running_loop() -> dict[Fate, int]:
+    async def in_a_running_loop() -> dict[SweepAction, int]:
         return broker.sweep_dead(queue, judge)
 
-    assert asyncio.run(in_a_running_loop())[Fate.KEEP] == 1
+    assert asyncio.run(in_a_running_loop())[SweepAction.KEEP] == 1

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Message, new_id
@@ -90,9 +90,9 @@ class Stage:
         """The dead letters."""
         letters: list[Message] = []
 
-        def look(letter: Message) -> Fate:
+        def look(letter: Message) -> SweepAction:
             letters.append(letter)
-            return Fate.KEEP
+            return SweepAction.KEEP
 
         self.broker.sweep_dead(queue, look)
         return letters

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.extensions.results.results import DONE, RUNS, WAITS, results_of
 from postroom.operate.move import move
@@ -50,9 +50,9 @@ def event(n: int, **headers: str | int) -> Message:
 def letters(broker: Broker, queue: str) -> list[Message]:
     found: list[Message] = []
 
-    def keep(letter: Message) -> Fate:
+    def keep(letter: Message) -> SweepAction:
         found.append(letter)
-        return Fate.KEEP
+        return SweepAction.KEEP
 
     broker.sweep_dead(queue, keep)
     return found

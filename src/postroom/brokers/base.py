@@ -12,7 +12,7 @@ much of it already.
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Hashable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -38,19 +38,19 @@ STREAM_SUFFIX = ".stream"
 RECENT_SUFFIX = ".recent" + STREAM_SUFFIX
 """Streams whose names end like this may have only a tenth of the usual size."""
 
-KEPT = 7 * 86400.0
+STREAM_RETENTION = 7 * 86400.0
 """Seconds for which a stream keeps its entries. If it becomes too large, the oldest go earlier."""
 
-MOST_BYTES = 1_000_000_000
+MAX_STREAM_SIZE = 1_000_000_000
 """That a stream usually may have. RabbitMQ has a limit of its own."""
 
 CANCELLED = "cancelled" + STREAM_SUFFIX
 """Names the events that were cancelled while they waited, if the broker cannot delete them."""
 
-ANSWER_WITHIN = 2.0
+ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
 
-WINDOW = 1000
+PUBLISH_WINDOW = 1000
 """Messages of one publish that are sent and confirmed together."""
 
 
@@ -127,16 +127,33 @@ class Figures(Struct, frozen=True):
     rate: float | None = None
 
 
-class Found(Struct, frozen=True):
-    """Where an event is. ``state``: ``ready``, ``delayed``, ``in hand`` or ``dead``. ``due``: in how many seconds, if
-    it is delayed. ``headers``: all that it has."""
+class EventState(enum.StrEnum):
+    """The state of an event in the broker. An event that is acknowledged, cancelled or purged is deleted. ::
 
-    state: Literal["ready", "delayed", "in hand", "dead"]
+    publish with a delay ──► DELAYED ◄── retry with a backoff ──┐
+                                │ due                           │
+                                ▼       deliver                 │
+    publish ────────────────► READY ─────────────────────► IN_HAND ── acknowledge ──► (deleted)
+                               ▲ ▲                           │ │
+                               │ └── give back, or crash ────┘ │ bury
+                               └──── requeue ───── DEAD ◄──────┘
+    """
+
+    DELAYED = "delayed"
+    READY = "ready"
+    IN_HAND = "in hand"
+    DEAD = "dead"
+
+
+class Found(Struct, frozen=True):
+    """The result of ``Broker.find``. ``due`` is the seconds until a delayed event is due."""
+
+    state: EventState
     headers: Headers
     due: float = 0.0
 
 
-class Fate(enum.Enum):
+class SweepAction(enum.Enum):
     """What ``Broker.sweep_dead`` does with a dead letter."""
 
     KEEP = "keep"
@@ -149,12 +166,12 @@ def is_stream(name: str) -> bool:
     return name.endswith(STREAM_SUFFIX)
 
 
-def most_bytes(stream: str) -> int:
+def max_stream_size(stream: str) -> int:
     """How large this stream may become."""
-    return MOST_BYTES // 10 if stream.endswith(RECENT_SUFFIX) else MOST_BYTES
+    return MAX_STREAM_SIZE // 10 if stream.endswith(RECENT_SUFFIX) else MAX_STREAM_SIZE
 
 
-Receive = Callable[[list[Message], float, bool], None]
+MoveCallback = Callable[[list[Message], float, bool], None]
 """Stores events that leave a broker, and returns when they are safe. Its arguments: the messages, the seconds until
 they are due, and whether they are dead letters."""
 
@@ -170,26 +187,35 @@ class Cancelling(enum.StrEnum):
     """Makes it a dead letter, also if it is running."""
 
 
-LOOK = "look"
-"""Instead of a ``Cancelling``: the event goes on, and the consumer says how far it is."""
-
-
 class Cancel(Struct, frozen=True):
-    """A question to consumers: can you cancel this event? ``how``: a ``Cancelling``, or ``LOOK``."""
+    """Asks consumers to cancel an event. ``how`` is a ``Cancelling``, or a value that only a newer version knows."""
 
     queue: str
     event: str
     how: str
 
 
-Question = Cancel | list[str]
+class StatusQuestion(Struct, frozen=True):
+    """Asks consumers for the progress of an event, which keeps running."""
+
+    queue: str
+    event: str
+    how: ClassVar[str] = "look"  # it is sent with the fields of a ``Cancel``, which older versions expect
+
+
+def event_question(queue: str, event: str, how: str) -> Cancel | StatusQuestion:
+    """Returns the question that was sent or stored with these fields."""
+    return StatusQuestion(queue, event) if how == StatusQuestion.how else Cancel(queue, event, how)
+
+
+Question = Cancel | StatusQuestion | list[str]
 """A list asks for the state of the workers of these queues, or of all queues if it is empty."""
 
 Answer = list[WorkerReport] | bool | InHand | None
 """The state of the workers; or whether the event is cancelled, or how far it is, and None if this consumer does not
 have it."""
 
-Take = Callable[[str, Answer], bool]
+AnswerCallback = Callable[[str, Answer], bool]
 """Gets the answers to a question, each with a name that this consumer alone has. Returns true if it needs no more."""
 
 
@@ -325,7 +351,7 @@ Execute = Callable[[str, Sequence[Any]], int]
 """Runs a statement, whose parameters are written ``%s``. Returns how many rows it has found or written."""
 
 
-class Place(Struct, frozen=True):
+class ConnectionTarget(Struct, frozen=True):
     """Where a connection of the user's leads. If its driver does not tell, only ``pool`` is set: it is equal for
     connections to the same place."""
 
@@ -340,20 +366,20 @@ class Transactions(Protocol):
     """Publishes in transactions of the user's, on connections of the user's that lead to the broker's database."""
 
     def insert(
-        self, place: Place, execute: Execute, queue: str, messages: Sequence[Message], delay: float
+        self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
         """Inserts the messages by ``execute``, as part of the transaction that is open there.
 
         Returns what wakes the consumers. Call it after the commit, if you can: it returns at once. None if the
         messages belong in the outbox: this is another database, or its role may not write the broker's tables."""
 
-    def cancel(self, place: Place, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
+    def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
         """Has the commit of that transaction cancel the event. False if the request belongs in the outbox."""
 
-    def reaches(self, place: Place, execute: Execute) -> bool:
+    def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
         """Whether ``insert`` would write to the broker on this connection."""
 
-    def is_at(self, place: Place) -> bool:
+    def is_at(self, place: ConnectionTarget) -> bool:
         """Whether the broker's URL names this place. Asks no server."""
 
 
@@ -399,7 +425,7 @@ class Broker(ABC):
     @abstractmethod
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
         """Publishes messages in order, and returns when all are safe on disk. Creates the queue if it does not exist.
-        ``delay``: seconds until they are due. ``timeout``: seconds for each ``WINDOW`` of messages.
+        ``delay``: seconds until they are due. ``timeout``: seconds for each ``PUBLISH_WINDOW`` of messages.
 
         Raises NotPublished, or PublishUnknown if for any message it is unknown. The error lists the messages that are
         not published. After a window that failed, no further one is sent."""
@@ -443,7 +469,7 @@ class Broker(ABC):
         return figures
 
     @abstractmethod
-    def ask(self, question: Question, seconds: float, take: Take) -> None:
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Asks all consumers that may know the answer, on all machines, and passes their answers to ``take``. A
         consumer may answer twice. Returns when ``take`` needs no more, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
@@ -471,8 +497,8 @@ class Broker(ABC):
 
     def look_in_hand(self, queue: str, event_id: str) -> InHand | None:
         """Asks the consumer that has this event how far it is. None if none has it, or none answers within
-        ``ANSWER_WITHIN``. Raises BrokerError."""
-        return self._first_answer(Cancel(queue, event_id, LOOK), InHand)
+        ``ANSWER_TIMEOUT``. Raises BrokerError."""
+        return self._first_answer(StatusQuestion(queue, event_id), InHand)
 
     @abstractmethod
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
@@ -482,10 +508,10 @@ class Broker(ABC):
 
     def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling) -> bool | None:
         """Asks the consumer that holds this event to cancel it, and returns its answer. None if none has it, or none
-        answers within ``ANSWER_WITHIN``. Raises BrokerError."""
+        answers within ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(Cancel(queue, event_id, how), bool)
 
-    def _first_answer(self, question: Cancel, kind: type[A]) -> A | None:
+    def _first_answer(self, question: Question, kind: type[A]) -> A | None:
         answers: list[A] = []
 
         def take(consumer: str, answer: Answer) -> bool:
@@ -493,7 +519,7 @@ class Broker(ABC):
                 answers.append(answer)
             return bool(answers)
 
-        self.ask(question, ANSWER_WITHIN, take)
+        self.ask(question, ANSWER_TIMEOUT, take)
         return answers[0] if answers else None
 
     @abstractmethod
@@ -545,16 +571,16 @@ class Broker(ABC):
         """The dead letter with this id, the latest if there are copies. None if there is none."""
         found: list[Message] = []
 
-        def look(letter: Message) -> Fate:
+        def look(letter: Message) -> SweepAction:
             if letter.id == event_id:
                 found[:] = [letter]
-            return Fate.KEEP
+            return SweepAction.KEEP
 
         self.sweep_dead(queue, look)
         return found[0] if found else None
 
     @abstractmethod
-    def sweep_dead(self, queue: str, judge: Callable[[Message], Fate]) -> dict[Fate, int]:
+    def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Calls ``judge`` for every dead letter, oldest first, and does what it says. Needs little memory, however
         many there are. Returns how many letters had each fate.
 
@@ -562,7 +588,7 @@ class Broker(ABC):
         before it is deleted here."""
 
     @abstractmethod
-    def move_out(self, queue: str, receive: Receive) -> None:
+    def move_out(self, queue: str, receive: MoveCallback) -> None:
         """Passes all events of a queue to ``receive``, in lists: the ready ones in order, the delayed ones, the dead
         letters. Deletes a list when ``receive`` has returned. Consumers keep those that they hold. Raises
         BrokerError, and what ``receive`` raises."""

@@ -23,19 +23,20 @@ from postroom.wire.reply import Reply
 
 from .base import (
     Answer,
+    AnswerCallback,
     Broker,
     Cancelling,
     Delivery,
     Entry,
-    Fate,
+    EventState,
     Figures,
     Found,
     Listener,
+    MoveCallback,
     Question,
-    Receive,
     Session,
     StreamReader,
-    Take,
+    SweepAction,
     is_stream,
 )
 from .finding import Finding, warning
@@ -203,7 +204,7 @@ class MemoryBroker(Broker):
                 paused=its.paused,
             )
 
-    def ask(self, question: Question, seconds: float, take: Take) -> None:
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         with self.lock:
             asked = [session.ask(question) for session in self.sessions]
         until = time.monotonic() + seconds
@@ -216,12 +217,14 @@ class MemoryBroker(Broker):
         with self.lock:
             its = self.queue(queue)
             held = [event for session in self.sessions for event in session.held[queue].values()]
-            found = [Found("in hand", event.message.headers) for event in held if event.message.id == event_id]
+            found = [
+                Found(EventState.IN_HAND, event.message.headers) for event in held if event.message.id == event_id
+            ]
             for event in (*its.ready, *its.delayed):
                 if event.message.id == event_id:
                     due = max(0.0, event.since - self.clock())
-                    found.append(Found("delayed" if due else "ready", event.message.headers, due))
-            found += [Found("dead", letter.headers) for letter in its.dead[::-1] if letter.id == event_id]
+                    found.append(Found(EventState.DELAYED if due else EventState.READY, event.message.headers, due))
+            found += [Found(EventState.DEAD, letter.headers) for letter in its.dead[::-1] if letter.id == event_id]
         return found[0] if found else None
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
@@ -276,8 +279,8 @@ class MemoryBroker(Broker):
             self.queue(queue).paused = paused
         self.wake()
 
-    def sweep_dead(self, queue: str, judge: Callable[[Message], Fate]) -> dict[Fate, int]:
-        fates = dict.fromkeys(Fate, 0)
+    def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
+        fates = dict.fromkeys(SweepAction, 0)
         with self.lock:
             letters = list(self.queue(queue).dead)
         for letter in letters:
@@ -287,13 +290,13 @@ class MemoryBroker(Broker):
                 if letter not in dead:
                     continue  # purged or swept by another meanwhile
                 fates[fate] += 1
-                if fate is not Fate.KEEP:
+                if fate is not SweepAction.KEEP:
                     dead.remove(letter)
-                if fate is Fate.REQUEUE:
+                if fate is SweepAction.REQUEUE:
                     self.put(queue, [copied(letter, h.revived(letter.headers))], 0)
         return fates
 
-    def move_out(self, queue: str, receive: Receive) -> None:
+    def move_out(self, queue: str, receive: MoveCallback) -> None:
         raise Unsupported(f"{self.url} lives inside one process, so nothing can be moved out of it")
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:

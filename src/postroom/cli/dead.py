@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.operate import dead
 from postroom.operate.formatting import count, counted, first_line, moment, payload, payload_fields
 from postroom.printable import json_line, safe, safe_lines
@@ -58,7 +58,7 @@ def run(args: Any) -> int:
         return _list(broker, args)
     if args.action == "show":
         return _show(broker, args)
-    return _move(broker, args, Fate.REQUEUE if args.action == "requeue" else Fate.DROP)
+    return _move(broker, args, SweepAction.REQUEUE if args.action == "requeue" else SweepAction.DROP)
 
 
 def _check_arguments(args: Any) -> None:
@@ -172,10 +172,10 @@ def _page(message: Message) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _move(broker: Broker, args: Any, fate: Fate) -> int:
-    done = "requeued" if fate is Fate.REQUEUE else "dropped"
+def _move(broker: Broker, args: Any, fate: SweepAction) -> int:
+    done = "requeued" if fate is SweepAction.REQUEUE else "dropped"
     where = args.name or "all queues"
-    if fate is Fate.DROP and not args.ids:
+    if fate is SweepAction.DROP and not args.ids:
         which = "the dead letters" if args.name is None else counted(broker.figures(args.name).dead, "dead letter")
         which += ", all of them," if args.all else f", those{_with_text(args)},"
         if not confirmed(f"{where}: {which} will be gone for good. Drop?", args.yes):

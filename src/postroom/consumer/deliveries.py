@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from postroom.brokers.base import LOOK, Answer, Broker, Cancel, Cancelling, Delivery, Question
+from postroom.brokers.base import Answer, Broker, Cancel, Cancelling, Delivery, Question, StatusQuestion
 from postroom.errors import BrokerError
 from postroom.executor.protocol import QueueDeclaration
 from postroom.policy.failures import Failures
@@ -237,9 +237,9 @@ class Deliveries:
 
     def asked(self, question: Question) -> Answer:
         """As ``Listener.asked``."""
+        if isinstance(question, StatusQuestion):
+            return self._look(question.queue, question.event)
         if isinstance(question, Cancel):
-            if question.how == LOOK:
-                return self._look(question.queue, question.event)
             if question.how not in tuple(Cancelling):  # a later version's
                 return False
             return self._cancel(question.queue, question.event, Cancelling(question.how))

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from postroom.brokers.base import ANSWER_WITHIN, Broker, Figures
+from postroom.brokers.base import ANSWER_TIMEOUT, Broker, Figures
 from postroom.errors import BrokerError
 from postroom.policy.report import stranger
 
@@ -23,7 +23,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
         shared = {
             name: its.consumers for name, its in answers.items() if isinstance(its, Figures) and its.consumers > 1
         }
-        reports = await asyncio.to_thread(broker.reports, shared, ANSWER_WITHIN)
+        reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
     except BrokerError:
         return  # a consumer needs no permission to ask others
     for queue in queues:

@@ -15,7 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
-from postroom.brokers.base import Broker, Place, Transactions
+from postroom.brokers.base import Broker, ConnectionTarget, Transactions
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.django_guard import in_a_test
 from postroom.runtime.runtime import connect, current, override, settings
@@ -35,7 +35,7 @@ _names: dict[str, str] = {}
 _used: dict[str, tuple[str, ...]] = {}
 """By alias: the name, host and port of the database that is the broker."""
 
-_elsewhere: dict[Place, Broker] = {}
+_elsewhere: dict[ConnectionTarget, Broker] = {}
 """Brokers for connections of that alias that lead to other databases."""
 
 _MOST_ELSEWHERE: Final = 16
@@ -111,7 +111,7 @@ def follow() -> None:
             override()  # tells that settings have changed
 
 
-def transactions_for(its_alias: str, place: Place) -> Transactions | None:
+def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | None:
     """What publishes in a transaction on this connection. A connection of the broker's alias always publishes to the
     database that it leads to, also if a thread has settings of its own, or they have changed since it was opened."""
     transactions = current().transactions()
@@ -125,7 +125,7 @@ def transactions_for(its_alias: str, place: Place) -> Transactions | None:
     return broker.transactions
 
 
-def _broker_at(its_alias: str, place: Place) -> Broker:
+def _broker_at(its_alias: str, place: ConnectionTarget) -> Broker:
     namespace = settings().namespace or ""
 
     def url() -> str:

@@ -11,7 +11,7 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from postroom.brokers.base import Place
+from postroom.brokers.base import ConnectionTarget
 from postroom.brokers.mounts import trouble
 from postroom.errors import BrokerError, NotPublished, OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
@@ -169,7 +169,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
                 cursor.execute(statement, values)
                 return row_count(cursor)
 
-            place = Place()
+            place = ConnectionTarget()
             if connection.vendor == "postgresql":
                 place = place_of(connection.connection)
                 _publish_leftovers(alias, place)
@@ -189,7 +189,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
 
 
 @cache  # once for each database
-def _publish_leftovers(alias: str, place: Place) -> None:
+def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
     """The outbox of the broker's database may have events from an earlier broker or an earlier version. New events
     bypass the outbox, so these are published first. If that takes too long, it goes on in the background."""
     its = transactions()

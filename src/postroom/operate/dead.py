@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import Broker, Fate, MissingQueue
+from postroom.brokers.base import Broker, MissingQueue, SweepAction
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside
 from postroom.publish.publish import queue_json_publish
@@ -206,34 +206,36 @@ def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
         raise WrongPayload(f"this is not JSON: {error}") from error
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
     event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), headers=own, outbox=False)
-    move(broker, [queue], lambda message: message.id == letter.id, Fate.DROP, lambda _: None)
+    move(broker, [queue], lambda message: message.id == letter.id, SweepAction.DROP, lambda _: None)
     return event
 
 
-def move(broker: Broker, queues: Iterable[str], choose: Chooser, fate: Fate, progress: Progress) -> int:
+def move(broker: Broker, queues: Iterable[str], choose: Chooser, fate: SweepAction, progress: Progress) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
     return sweep(broker, queues, lambda _, message: fate if choose(message) else None, progress)[fate]
 
 
 def sweep(
-    broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], Fate | None], progress: Progress
-) -> Counter[Fate]:
+    broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], SweepAction | None], progress: Progress
+) -> Counter[SweepAction]:
     """Calls ``judge`` with each queue and letter, and does what it returns; None keeps the letter. Returns how many
     letters had each fate. Raises BrokerError."""
-    fates: Counter[Fate] = Counter()
+    fates: Counter[SweepAction] = Counter()
     seen = 0
     for queue in queues:
         stored = results_beside(broker, queue)
         flows = stored is not None and stored.has_any()
         dropped: list[str] = []
 
-        def judged(message: Message, queue: str = queue, flows: bool = flows, dropped: list[str] = dropped) -> Fate:
+        def judged(
+            message: Message, queue: str = queue, flows: bool = flows, dropped: list[str] = dropped
+        ) -> SweepAction:
             nonlocal seen
             seen += 1
             if seen % 100 == 0:
                 progress(seen)
-            fate = judge(queue, message) or Fate.KEEP
-            if fate is Fate.DROP and flows:
+            fate = judge(queue, message) or SweepAction.KEEP
+            if fate is SweepAction.DROP and flows:
                 dropped.append(message.id)
             return fate
 

@@ -6,7 +6,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import MissingQueue
+from postroom.brokers.base import EventState, MissingQueue
 from postroom.extensions.flows.waiting import Waiting
 from postroom.extensions.results import outcomes
 from postroom.extensions.results.results import BEGUN, DEAD, DONE, FAILED, WAITS, Row, results
@@ -110,9 +110,9 @@ def _in_broker(queue: str, event_id: str) -> EventStatus | None:
     if found is None:
         return None
     attempts = h.number(found.headers, h.ATTEMPTS)
-    if found.state == "dead":
+    if found.state is EventState.DEAD:
         return EventStatus("dead", attempts, h.text(found.headers, h.REASON))
     error = h.text(found.headers, h.LAST_ERROR)
-    if found.state == "delayed":
+    if found.state is EventState.DELAYED:
         return EventStatus("delayed", attempts + 1, error, found.due)
-    return EventStatus("running" if found.state == "in hand" else "ready", attempts + 1, error)
+    return EventStatus("running" if found.state is EventState.IN_HAND else "ready", attempts + 1, error)

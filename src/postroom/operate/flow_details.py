@@ -6,7 +6,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct, structs
 
-from postroom.brokers.base import Broker
+from postroom.brokers.base import Broker, EventState
 from postroom.extensions.flows.failure import Failure
 from postroom.extensions.flows.waiting import NOTIFIED
 from postroom.extensions.results.results import BEGUN, DONE, FAILED, Items, Results, Row, results_of
@@ -139,8 +139,8 @@ def _event(broker: Broker, queue: str, event: str) -> Event | None:
     found = broker.find(queue, event)
     if found is None:
         return None
-    error = h.text(found.headers, h.REASON if found.state == "dead" else h.LAST_ERROR)
-    return Event(found.state, found.due, error, h.text(found.headers, h.TRACEBACK))
+    error = h.text(found.headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
+    return Event(found.state.value, found.due, error, h.text(found.headers, h.TRACEBACK))
 
 
 def where(event: Event) -> str:

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from postroom.brokers.base import Place, Transactions
+from postroom.brokers.base import ConnectionTarget, Transactions
 from postroom.errors import OutboxError, PostroomError
 from postroom.wire.message import Message
 
@@ -123,7 +123,7 @@ def _of_sqlalchemy(connection: Any) -> Transaction | None:
 
     place = place_of(drivers)
     if not place.database:
-        place = Place(pool=(id(connection.engine), str(connection.engine.url)))
+        place = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
     return Transaction(place, Dialect(vendor), execute)
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import Execute, Place, Transactions
+from postroom.brokers.base import ConnectionTarget, Execute, Transactions
 from postroom.errors import OutboxError
 from postroom.wire.message import Headers, Message
 
@@ -47,7 +47,7 @@ class Transaction(Struct):
     """One that is open on a connection of the user's. ``broker`` returns what publishes in transactions, if the
     broker can do that."""
 
-    place: Place
+    place: ConnectionTarget
     dialect: Dialect
     execute: Execute
     broker: Callable[[], Transactions | None] = lambda: None
@@ -55,12 +55,12 @@ class Transaction(Struct):
     """To be called after the commit, if that can be seen."""
 
 
-def place_of(connection: Any) -> Place:
+def place_of(connection: Any) -> ConnectionTarget:
     """Where a connection of psycopg or psycopg2 leads. An empty place for other drivers."""
     info: Any = getattr(connection, "info", None)
     if not hasattr(info, "dbname"):
-        return Place()
-    return Place(info.host, info.port, info.dbname, info.user)
+        return ConnectionTarget()
+    return ConnectionTarget(info.host, info.port, info.dbname, info.user)
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:

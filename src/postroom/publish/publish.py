@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from postroom.brokers.base import WINDOW, is_stream
+from postroom.brokers.base import PUBLISH_WINDOW, is_stream
 from postroom.errors import PostroomError, PublishUnknown, WrongPayload
 from postroom.queues import registry
 from postroom.queues.queue import Queue
@@ -287,7 +287,7 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
         now = time.time()
         messages = [Message(each.id, each.body, each.headers, now) for each in messages]
     target, whole = current().broker_for(messages)
-    seconds = whole if len(messages) > WINDOW else max(whole - waited, whole / 10)
+    seconds = whole if len(messages) > PUBLISH_WINDOW else max(whole - waited, whole / 10)
     target.publish(queue, messages, delay, seconds)
 
 

@@ -6,7 +6,7 @@ from itertools import groupby
 from math import ceil
 from time import monotonic, time
 
-from postroom.brokers.base import WINDOW
+from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import BrokerError, OutboxError, PostroomError, PublishError, Unsupported
 from postroom.outbox.database import MOST_BYTES, Database
 from postroom.outbox.rows import Row
@@ -19,7 +19,7 @@ log = logging.getLogger("postroom")
 SILENCE = 60.0
 """Seconds beyond those of a publish after which a process that holds a queue's lock counts as dead."""
 
-MOST_UNDELETED = 10 * WINDOW
+MOST_UNDELETED = 10 * PUBLISH_WINDOW
 
 Mark = tuple[str, int, str]
 """A row: its outbox, its number, its event."""
@@ -36,11 +36,15 @@ def drain(database: Database, queue: str, wait: bool) -> bool | None:
     with database.locked(queue, wait, 2 * publish_timeout() + SILENCE) as mine:
         if not mine:
             return None
-        rows = database.oldest(queue, WINDOW)
+        rows = database.oldest(queue, PUBLISH_WINDOW)
         published, failed = publish_rows(database, rows)
     if failed is not None:
         raise failed
-    return published < len(rows) or len(rows) == WINDOW or sum(len(row.message.body) for row in rows) >= MOST_BYTES
+    return (
+        published < len(rows)
+        or len(rows) == PUBLISH_WINDOW
+        or sum(len(row.message.body) for row in rows) >= MOST_BYTES
+    )
 
 
 def publish_rows(database: Database, rows: list[Row]) -> tuple[int, BrokerError | None]:

@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from postroom.brokers.base import Delivery, Fate
+from postroom.brokers.base import Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Headers, Message
 
@@ -117,12 +117,12 @@ class Model:
         for event in self._of(WAITING):
             event.state, event.acknowledged = GONE, 0.0
 
-    def swept(self, letter: Message, fate: Fate) -> None:
+    def swept(self, letter: Message, fate: SweepAction) -> None:
         assert letter.headers == self._events[letter.id].headers
-        if fate is Fate.KEEP:
+        if fate is SweepAction.KEEP:
             return
         self.dead.remove(letter.id)
-        if fate is Fate.DROP:
+        if fate is SweepAction.DROP:
             del self._events[letter.id]
         else:
             self.published([Message(letter.id, b"", past.revived(letter.headers), 0)], 0, 0)

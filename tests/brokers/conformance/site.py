@@ -11,7 +11,7 @@ from tests.postgres import Postgres
 from tests.proxy import Proxy
 from tests.rabbit import RabbitNode
 
-from postroom.brokers.base import Broker, Delivery, Fate
+from postroom.brokers.base import Broker, Delivery, SweepAction
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message, new_id
 
@@ -215,11 +215,11 @@ def letters(broker: Broker, queue: str) -> list[Message]:
     """The queue's dead letters, oldest first, which stay."""
     found: list[Message] = []
 
-    def judge(letter: Message) -> Fate:
+    def judge(letter: Message) -> SweepAction:
         found.append(letter)
-        return Fate.KEEP
+        return SweepAction.KEEP
 
-    assert broker.sweep_dead(queue, judge)[Fate.KEEP] == len(found)
+    assert broker.sweep_dead(queue, judge)[SweepAction.KEEP] == len(found)
     return found
 
 

@@ -19,7 +19,7 @@ from tests.brokers.conformance.model import UNDERWAY, Model
 from tests.brokers.conformance.site import Site, ids, letters, message, new_queue
 from tests.waiting import eventually
 
-from postroom.brokers.base import Delivery, Fate
+from postroom.brokers.base import Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Message
 
@@ -149,18 +149,18 @@ class History(RuleBasedStateMachine):
         self.broker = self.site.broker()
 
     @precondition(lambda self: self.model.dead)
-    @rule(fates=st.lists(st.sampled_from(Fate), min_size=1, max_size=4))
-    def sweep_dead(self, fates: list[Fate]) -> None:
+    @rule(fates=st.lists(st.sampled_from(SweepAction), min_size=1, max_size=4))
+    def sweep_dead(self, fates: list[SweepAction]) -> None:
         seen: list[Message] = []
 
-        def judge(letter: Message) -> Fate:
+        def judge(letter: Message) -> SweepAction:
             seen.append(letter)
             return fates[len(seen) % len(fates)]
 
         tally = self.broker.sweep_dead(self.queue, judge)
         assert ids(seen) == self.model.dead, "not all dead letters, or not oldest first"
         met = [fates[(place + 1) % len(fates)] for place in range(len(seen))]
-        assert tally == {fate: met.count(fate) for fate in Fate}
+        assert tally == {fate: met.count(fate) for fate in SweepAction}
         for letter, fate in zip(seen, met, strict=True):
             self.model.swept(letter, fate)
 

@@ -7,7 +7,7 @@ import pytest
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 from tests.waiting import PATIENCE, eventually
 
-from postroom.brokers.base import Broker, Cancelling, Fate, Figures, MissingQueue
+from postroom.brokers.base import Broker, Cancelling, Figures, MissingQueue, SweepAction
 from postroom.policy.report import InHand, WorkerReport
 from postroom.wire import headers as past
 from postroom.wire.event import Progress
@@ -163,18 +163,22 @@ def bury(site: Site, broker: Broker, queue: str, events: list[Message]) -> None:
 
 def test_each_dead_letter_meets_its_fate(site: Site, broker: Broker, queue: str) -> None:
     broker.declare(queue)
-    assert broker.sweep_dead(queue, lambda letter: Fate.DROP) == {Fate.KEEP: 0, Fate.REQUEUE: 0, Fate.DROP: 0}
+    assert broker.sweep_dead(queue, lambda letter: SweepAction.DROP) == {
+        SweepAction.KEEP: 0,
+        SweepAction.REQUEUE: 0,
+        SweepAction.DROP: 0,
+    }
     sent = [message(number, mine=number) for number in range(9)]
     bury(site, broker, queue, sent)
     assert broker.figures(queue).dead == 9
     seen: list[Message] = []
-    fates = [Fate.KEEP, Fate.REQUEUE, Fate.DROP]
+    fates = [SweepAction.KEEP, SweepAction.REQUEUE, SweepAction.DROP]
 
-    def judge(letter: Message) -> Fate:
+    def judge(letter: Message) -> SweepAction:
         seen.append(letter)
         return fates[len(seen) % 3]
 
-    assert broker.sweep_dead(queue, judge) == {Fate.KEEP: 3, Fate.REQUEUE: 3, Fate.DROP: 3}
+    assert broker.sweep_dead(queue, judge) == {SweepAction.KEEP: 3, SweepAction.REQUEUE: 3, SweepAction.DROP: 3}
     assert ids(seen) == ids(sent)  # oldest first
     assert all(letter.headers[past.REASON] == "test" and letter.headers[past.ATTEMPTS] == 3 for letter in seen)
     eventually(lambda: broker.figures(queue).dead == 3, "the kept ones are there")
@@ -204,13 +208,13 @@ def test_one_dead_letter_is_found_by_its_id(site: Site, broker: Broker, queue: s
 def test_a_sweep_survives_a_judge_that_raises(site: Site, broker: Broker, queue: str) -> None:
     bury(site, broker, queue, messages(3))
 
-    def judge(letter: Message) -> Fate:
+    def judge(letter: Message) -> SweepAction:
         raise RuntimeError("the judge is ill")
 
     with pytest.raises(RuntimeError, match="the judge is ill"):
         broker.sweep_dead(queue, judge)
     eventually(lambda: broker.figures(queue).dead == 3, "all letters are there")
-    assert broker.sweep_dead(queue, lambda letter: Fate.REQUEUE)[Fate.REQUEUE] == 3
+    assert broker.sweep_dead(queue, lambda letter: SweepAction.REQUEUE)[SweepAction.REQUEUE] == 3
     assert broker.figures(queue).ready == 3
 
 
@@ -224,11 +228,11 @@ def test_two_thousand_dead_letters_are_swept(site: Site, broker: Broker, queue: 
     consumer.close()
     assert broker.figures(queue).dead == count
     number = iter(range(count))
-    tally = broker.sweep_dead(queue, lambda letter: Fate.REQUEUE if next(number) % 2 else Fate.KEEP)
-    assert tally == {Fate.KEEP: count // 2, Fate.REQUEUE: count // 2, Fate.DROP: 0}
+    tally = broker.sweep_dead(queue, lambda letter: SweepAction.REQUEUE if next(number) % 2 else SweepAction.KEEP)
+    assert tally == {SweepAction.KEEP: count // 2, SweepAction.REQUEUE: count // 2, SweepAction.DROP: 0}
     eventually(lambda: broker.figures(queue).dead == count // 2, "half of them are kept")
     assert broker.figures(queue).ready == count // 2
-    assert broker.sweep_dead(queue, lambda letter: Fate.DROP)[Fate.DROP] == count // 2
+    assert broker.sweep_dead(queue, lambda letter: SweepAction.DROP)[SweepAction.DROP] == count // 2
     assert broker.figures(queue).dead == 0
 
 

@@ -6,7 +6,7 @@ from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, letters
 from tests.waiting import eventually
 
-from postroom.brokers.base import Broker, Delivery, Fate
+from postroom.brokers.base import Broker, Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Message, new_id
 
@@ -104,7 +104,7 @@ def test_a_buried_event_lets_its_followers_pass(site: Site, broker: Broker, queu
     assert ids(consumed(consumer, queue, 1)) == ids(sent[1:])
     assert ids(letters(broker, queue)) == ids(sent[:1])
     consumer.close()
-    assert broker.sweep_dead(queue, lambda _: Fate.REQUEUE)[Fate.REQUEUE] == 1
+    assert broker.sweep_dead(queue, lambda _: SweepAction.REQUEUE)[SweepAction.REQUEUE] == 1
     again = site.consumer()
     again.subscribe_ordered(queue, 1)
     (revived,) = again.next(queue, 1)

@@ -6,7 +6,7 @@ from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, letters, message, messages
 from tests.waiting import eventually
 
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.wire.headers import LIMIT_KEY, URGENT, rescheduled
 from postroom.wire.message import Message
 
@@ -112,7 +112,7 @@ def test_they_stay_urgent(site: Site, broker: Broker, queue: str) -> None:
     consumer.close()
     broker.publish(queue, others := messages(20), 0, 30)
     assert ids(letters(broker, queue)) == [sent[0].id]
-    assert broker.sweep_dead(queue, lambda _: Fate.REQUEUE)[Fate.REQUEUE] == 1
+    assert broker.sweep_dead(queue, lambda _: SweepAction.REQUEUE)[SweepAction.REQUEUE] == 1
     eventually(lambda: broker.figures(queue).ready == 25, "all are due")
     heir = site.consumer()
     heir.subscribe(queue, 1)

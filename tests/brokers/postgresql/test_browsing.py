@@ -9,7 +9,7 @@ import pytest
 from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 from tests.waiting import eventually
 
-from postroom.brokers.base import Broker, Fate
+from postroom.brokers.base import Broker, SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -101,14 +101,14 @@ def test_characters_that_postgresql_has_not(broker: Broker, queue: str) -> None:
     kept = broker.dead_letter(queue, "one")
     assert kept is not None
     assert (kept.headers, kept.body) == (letter.headers, letter.body)
-    assert broker.sweep_dead(queue, lambda _: Fate.REQUEUE)[Fate.REQUEUE] == 1
+    assert broker.sweep_dead(queue, lambda _: SweepAction.REQUEUE)[SweepAction.REQUEUE] == 1
     assert broker.peek(queue, 1)[0].headers["name"] == "a\0b"
 
 
 def test_a_requeued_letter_with_a_key_goes_to_the_events_of_its_key(broker: Broker, queue: str) -> None:
     broker.add_dead(queue, [message(1, **{h.KEY: "ada"}), message(2)])
     broker.publish(queue, sent := [message(3, **{h.KEY: "ada"})], 0, 30)
-    broker.sweep_dead(queue, lambda _: Fate.REQUEUE)
+    broker.sweep_dead(queue, lambda _: SweepAction.REQUEUE)
     moved: list[list[str]] = []
     broker.move_out(queue, lambda events, delay, dead: moved.append([h.key(event.headers) or "" for event in events]))
     assert moved == [[""], ["ada", "ada"]]

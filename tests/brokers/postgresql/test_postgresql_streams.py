@@ -240,7 +240,7 @@ def test_old_entries_are_deleted_and_offsets_go_on(site: PostgreSQL, broker: Bro
 def test_the_oldest_entries_go_when_a_stream_is_too_large(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(base, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(base, "MAX_STREAM_SIZE", 100_000)
     large, recent = stream(), stream().replace(".stream", ".recent.stream")
     for name in (large, recent):
         for each in messages(20):

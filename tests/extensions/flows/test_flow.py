@@ -26,7 +26,7 @@ from postroom import (
     notify_flow,
     queue_json_publish,
 )
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.flows import cancelling
 from postroom.extensions.results.results import DONE, RUNS, results
@@ -208,7 +208,7 @@ def test_a_dead_flow_goes_on_from_the_failed_step(postroom: Room) -> None:
         letter = broker().dead_letter("shop", event)
         if letter is not None:
             assert "in note" in str(letter.headers["postroom-traceback"])
-            broker().sweep_dead("shop", lambda _: Fate.REQUEUE)
+            broker().sweep_dead("shop", lambda _: SweepAction.REQUEUE)
     assert not left_over()
     assert broker().figures("shop.steps").dead == 0
 
@@ -492,7 +492,7 @@ def test_what_is_cancelled_or_deleted_is_forgotten(postroom: Room) -> None:
     assert forgotten(purged)
     dropped, deleted = (queue_json_publish("shop", "fail") for _ in range(2))
     postroom.drain(raises=False)
-    assert dead.move(broker(), ["shop"], lambda letter: letter.id == dropped, Fate.DROP, lambda _: None) == 1
+    assert dead.move(broker(), ["shop"], lambda letter: letter.id == dropped, SweepAction.DROP, lambda _: None) == 1
     assert forgotten(dropped)
     assert purge_dead(broker(), "shop") == 1
     assert forgotten(deleted)

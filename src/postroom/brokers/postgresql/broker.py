@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from postroom.brokers.base import Cancel, Entry, Listener, Question, Session, StreamReader, Take
+from postroom.brokers.base import AnswerCallback, Entry, Listener, Question, Session, StreamReader
 from postroom.brokers.tables.broker import MOVED_AT_ONCE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.watch import own
@@ -92,9 +92,9 @@ class PostgreSQLBroker(TableBroker):
         with self._link.lock:
             self._link.close()
 
-    def ask(self, question: Question, seconds: float, take: Take) -> None:
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Asks all sessions, or those that hold the event."""
-        if isinstance(question, Cancel):
+        if not isinstance(question, list):
             sessions = self._rows(HOLDERS, question.queue, question.event)
         else:
             sessions = self._rows(liveness.LIVE)

@@ -6,7 +6,7 @@ from the beginning would read past all that was deleted since.
 
 from typing import Final
 
-from postroom.brokers.base import KEPT, most_bytes
+from postroom.brokers.base import STREAM_RETENTION, max_stream_size
 
 from .connection import Connection
 from .offsets import NUMBERED_AT_ONCE, numbered
@@ -75,6 +75,6 @@ def delete_expired(connection: Connection) -> float:
     more = False
     for (stream,) in streams.fetchall():
         lock = lock_number(connection.server.schema, f"shorten {stream}")
-        new, deleted = numbered(connection, stream, _SHORTEN, KEPT, most_bytes(stream), lock)
+        new, deleted = numbered(connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock)
         more = more or bool(deleted) or new >= NUMBERED_AT_ONCE
     return 1.0 if more else 60.0

@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from postroom.brokers.base import Cancel, Question, Take
+from postroom.brokers.base import AnswerCallback, Question
 from postroom.brokers.tables import answers
 
 from .schema import NOW
@@ -25,11 +25,11 @@ _ANSWERS: Final = "DELETE FROM postroom.replies WHERE caller = $1 RETURNING id, 
 _FORGET: Final = f"DELETE FROM postroom.questions WHERE session = ANY ($1) AND (asker = $2 OR expires < {NOW})"  # noqa: S608
 
 
-def ask(link: "Link", sessions: Sequence[int], question: Question, seconds: float, take: Take) -> None:
+def ask(link: "Link", sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
     """As ``Broker.ask``, of these sessions."""
     asker = secrets.token_hex(8)
     until = time.monotonic() + seconds
-    words = (question.queue, question.event, question.how) if isinstance(question, Cancel) else (None, None, None)
+    words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)
     left, pause = len(sessions), 0.002
     with link.use() as connection:
         connection.execute(_ASK, (sessions, seconds, asker, *words))

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import psycopg
 
-from postroom.brokers.base import Answer, Cancel, Question
+from postroom.brokers.base import Answer, Question, event_question
 from postroom.brokers.tables import answers
 from postroom.brokers.tables.claims import LEASE, Lost
 from postroom.brokers.tables.commands import Command
@@ -347,5 +347,5 @@ class PostgreSQLThread(SessionThread):
             reply = Reply({}, b"\n".join(answers.lines(its)))
             self.commands.put(Command(lambda turn: turn.reply(asker, str(seq), expires, reply)), urgent=True)
 
-        question: Question = Cancel(queue, event, how) if queue and event and how else []
+        question: Question = event_question(queue, event, how) if queue and event and how else []
         self._post(self._session.asked, question, answer)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict
 
-from postroom.brokers.base import Cancelling, Execute, Place, is_stream
+from postroom.brokers.base import Cancelling, ConnectionTarget, Execute, is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.errors import BrokerError, OutboxError
 from postroom.wire.message import Message
@@ -81,10 +81,10 @@ class Transactions:
         self._server = server
         self._publisher = publisher
         self._address = conninfo_to_dict(server.conninfo)
-        self._targets: dict[Place, _Target] = {}
+        self._targets: dict[ConnectionTarget, _Target] = {}
 
     def insert(
-        self, place: Place, execute: Execute, queue: str, messages: Sequence[Message], delay: float
+        self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
         """As ``brokers.base.Transactions``."""
         table = "entries" if is_stream(queue) else "delayed" if delay > 0 else "events"
@@ -97,7 +97,7 @@ class Transactions:
         self._publisher.declare(queue)
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
-    def cancel(self, place: Place, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
+    def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
         """As ``brokers.base.Transactions``."""
         if not self._if_here(place, execute, _MAY_CANCEL, [self._server.schema]):
             return False
@@ -106,18 +106,18 @@ class Transactions:
         execute(within(cancellations.REQUEST, self._server.schema), [how.value, *wanted, *wanted])
         return True
 
-    def reaches(self, place: Place, execute: Execute) -> bool:
+    def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
         """As ``brokers.base.Transactions``."""
         return self._if_here(place, execute, _SAME, [])
 
-    def is_at(self, place: Place) -> bool:
+    def is_at(self, place: ConnectionTarget) -> bool:
         """As ``brokers.base.Transactions``."""
         hosts = str(self._address.get("host") or "").split(",")
         ports = [port or "5432" for port in str(self._address.get("port") or "").split(",")]
         on_its_host = place.host in hosts or (hosts == [""] and place.host.startswith("/"))
         return on_its_host and str(place.port) in ports and place.database == self._address.get("dbname")
 
-    def _if_here(self, place: Place, execute: Execute, statement: str, values: Sequence[Any]) -> bool:
+    def _if_here(self, place: ConnectionTarget, execute: Execute, statement: str, values: Sequence[Any]) -> bool:
         """Runs a statement that ends with ``_IS_HERE``, if the connection leads to the broker. Returns whether it has
         found or written a row."""
         target = self._targets.get(place)
@@ -130,7 +130,7 @@ class Transactions:
         target = self._targets[place] = self._look(place, execute)
         return target.here is not None and _any_row(execute, statement, [*values, *target.here])
 
-    def _look(self, place: Place, execute: Execute) -> _Target:
+    def _look(self, place: ConnectionTarget, execute: Execute) -> _Target:
         """Raises BrokerError if the broker does not say where it is, and the event has nowhere else to go."""
         outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:

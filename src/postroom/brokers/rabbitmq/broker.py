@@ -11,19 +11,20 @@ from msgspec import structs
 
 from postroom.brokers.base import (
     CANCELLED,
+    AnswerCallback,
     Broker,
     Cancelling,
     Entry,
-    Fate,
+    EventState,
     Figures,
     Found,
     Listener,
     MissingQueue,
+    MoveCallback,
     Question,
-    Receive,
     Session,
     StreamReader,
-    Take,
+    SweepAction,
 )
 from postroom.errors import BrokerError, PublishError
 from postroom.url import masked
@@ -139,7 +140,7 @@ class RabbitMQBroker(Broker):
                 answers[queue] = structs.replace(figures, in_hand=sample.in_hand, rate=sample.rate)
         return {queue: answers[queue] for queue in queues}
 
-    def ask(self, question: Question, seconds: float, take: Take) -> None:
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Takes the permission to write to the exchange ``postroom.control``. Raises MissingQueue if an event of a
         queue that does not exist is to be cancelled."""
         self._request(notices.ask, question, seconds, take)
@@ -165,10 +166,10 @@ class RabbitMQBroker(Broker):
         delayed = self._request(delayed_events.delayed, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
-            return Found("delayed", event.headers, seconds)
+            return Found(EventState.DELAYED, event.headers, seconds)
         figures = self.all_figures([queue])[queue]
         letter = self.dead_letter(queue, event_id) if isinstance(figures, Figures) and figures.dead else None
-        return None if letter is None else Found("dead", letter.headers)
+        return None if letter is None else Found(EventState.DEAD, letter.headers)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Looks among the delayed events, and asks the consumers. If none has the event, they delete it when it
@@ -201,11 +202,11 @@ class RabbitMQBroker(Broker):
     def set_paused(self, queue: str, paused: bool) -> None:
         self._request(notices.set_paused, queue, paused)
 
-    def sweep_dead(self, queue: str, judge: Callable[[Message], Fate]) -> dict[Fate, int]:
+    def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Raises BrokerError when another program sweeps the same letters."""
         return self._request(dead_letters.sweep, queue, judge)
 
-    def move_out(self, queue: str, receive: Receive) -> None:
+    def move_out(self, queue: str, receive: MoveCallback) -> None:
         """Of delayed events that are retries it is not known how long they have waited: they wait again."""
         self._request(control.move_out, queue, receive)
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -33,7 +33,7 @@ CONFIRMED_WITHIN: Final = 30.0  # seconds for the copies of a page
 OFFSET: Final = "x-stream-offset"
 Start = int | str | datetime
 
-Judge = Callable[[list[tuple[str, Message]]], Awaitable[Sequence[Fate]]]
+Judge = Callable[[list[tuple[str, Message]]], Awaitable[Sequence[SweepAction]]]
 """Gets events, each with its routing key, and says what becomes of them. If it does not say so of all, the visit
 is over, and the others are kept."""
 
@@ -120,7 +120,7 @@ async def visit(
             fates = await _settle(browsers[-1], page, judge, copy)
             if len(fates) < len(page):
                 break
-            held += fates.count(Fate.KEEP)
+            held += fates.count(SweepAction.KEEP)
             silence = 0.0
             continue
         silence += SILENCE
@@ -135,7 +135,7 @@ async def visit(
         await browser.channel.close()
 
 
-async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: Copy | None) -> Sequence[Fate]:
+async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: Copy | None) -> Sequence[SweepAction]:
     events = [
         (key.decode(errors="surrogateescape"), messages.decode(properties, body)[0])
         for _, properties, body, key in page
@@ -145,11 +145,11 @@ async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: C
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
     copies = []
     for (tag, *_), event, fate in zip(page, events, fates, strict=False):
-        if fate is Fate.DROP:
+        if fate is SweepAction.DROP:
             browser.channel.ack(tag)
-        elif fate is Fate.REQUEUE and copy is not None:
+        elif fate is SweepAction.REQUEUE and copy is not None:
             copies.append(browser.replace(tag, copy(*event)))
-        elif fate is Fate.REQUEUE:
+        elif fate is SweepAction.REQUEUE:
             browser.channel.reject(tag)
     await confirmed(copies)
     return fates

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import CANCELLED, KEPT
+from postroom.brokers.base import CANCELLED, STREAM_RETENTION
 from postroom.errors import BrokerError
 from postroom.wire.message import Message, new_id
 
@@ -65,8 +65,10 @@ class CancelledEvents:
         try:
             async with await self._connect("cancelled events", streams.has_replica(CANCELLED)) as connection:
                 newest = await streams.last(connection, CANCELLED)
-                if newest.message.published > time.time() - KEPT:
-                    start = streams.moment(KEPT + CLOCKS)  # earlier than that entry also where clocks differ
+                if newest.message.published > time.time() - STREAM_RETENTION:
+                    start = streams.moment(
+                        STREAM_RETENTION + CLOCKS
+                    )  # earlier than that entry also where clocks differ
                     browser = await Browser.on(connection, CANCELLED, streams.AT_ONCE, start)
                     await self._read_until(newest.offset, browser)
         except NotFound as error:

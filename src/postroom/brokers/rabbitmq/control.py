@@ -6,7 +6,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from postroom.brokers.base import Fate, Figures, Receive
+from postroom.brokers.base import Figures, MoveCallback, SweepAction
 from postroom.errors import BrokerError
 from postroom.threads import in_background
 from postroom.wire.message import Message
@@ -139,17 +139,17 @@ async def purge(connection: Connection, queue: str) -> int:
         return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
 
 
-async def move_out(connection: Connection, queue: str, receive: Receive) -> None:
+async def move_out(connection: Connection, queue: str, receive: MoveCallback) -> None:
     """As ``Broker.move_out``, for what is there when it starts."""
 
     async def take(
         due: Callable[[str, Message], int | None], dead: bool, page: list[tuple[str, Message]]
-    ) -> list[Fate]:
+    ) -> list[SweepAction]:
         events = [(due(key, event), event) for key, event in page]
         for delay, group in groupby(events, lambda one: one[0]):
             if delay is not None:
                 await asyncio.to_thread(receive, [event for _, event in group], delay, dead)
-        return [Fate.KEEP if delay is None else Fate.DROP for delay, _ in events]
+        return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
     for name in await places(connection, queue):
         await visit(connection, name, partial(take, lambda key, event: 0, False))

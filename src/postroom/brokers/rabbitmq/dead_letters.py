@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -13,7 +13,9 @@ from .browse import Taken, confirmed, turn, visit
 from .confirms import ConfirmChannel
 
 
-async def sweep(connection: Connection, queue: str, judge: Callable[[Message], Fate]) -> dict[Fate, int]:
+async def sweep(
+    connection: Connection, queue: str, judge: Callable[[Message], SweepAction]
+) -> dict[SweepAction, int]:
     """As ``Broker.sweep_dead``. Letters that die meanwhile are not looked at. Only one program can look at a time, so
     this waits up to ``TURN`` seconds for another one."""
     await topology.declare_exchanges(connection)
@@ -21,7 +23,7 @@ async def sweep(connection: Connection, queue: str, judge: Callable[[Message], F
     await turn(connection, queue)
     letters = topology.dead(queue)
     confirms = await ConfirmChannel.on(connection)
-    fates = dict.fromkeys(Fate, 0)
+    fates = dict.fromkeys(SweepAction, 0)
     urgent: dict[str, bool] = {}  # by place: whether its urgent events have a queue
 
     async def nobody_else(myself: int) -> None:
@@ -30,11 +32,11 @@ async def sweep(connection: Connection, queue: str, judge: Callable[[Message], F
         if consumers > myself:
             raise Taken(queue)
 
-    async def decide(page: list[tuple[str, Message]]) -> list[Fate]:
+    async def decide(page: list[tuple[str, Message]]) -> list[SweepAction]:
         if not any(fates.values()):
             await nobody_else(1)
         decided = [judge(letter) for _, letter in page]
-        for fate in (Fate.KEEP, Fate.DROP):
+        for fate in (SweepAction.KEEP, SweepAction.DROP):
             fates[fate] += decided.count(fate)
         return decided
 
@@ -45,7 +47,7 @@ async def sweep(connection: Connection, queue: str, judge: Callable[[Message], F
                 urgent[place] = await topology.declare_urgent(connection, place)
             place = topology.urgent(place) if urgent[place] else place
         await confirms.republish(letter, h.revived(letter.headers), topology.EXCHANGE, place)
-        fates[Fate.REQUEUE] += 1
+        fates[SweepAction.REQUEUE] += 1
 
     try:
         await nobody_else(0)
@@ -55,7 +57,7 @@ async def sweep(connection: Connection, queue: str, judge: Callable[[Message], F
     except BrokerError as error:
         raise BrokerError(
             f"the sweep of the dead letters of {queue!r} stopped: {error}."
-            f" {fates[Fate.REQUEUE]} were requeued and {fates[Fate.DROP]} dropped; the others stay"
+            f" {fates[SweepAction.REQUEUE]} were requeued and {fates[SweepAction.DROP]} dropped; the others stay"
         ) from error
     return fates
 

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.errors import Unsupported
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -23,10 +23,10 @@ async def delayed(
     A retry does not say when its wait began, so it may be due earlier."""
     found: dict[str, tuple[float, Message]] = {}
 
-    def note(seconds: float, event: Message) -> Fate:
+    def note(seconds: float, event: Message) -> SweepAction:
         if which(event):
             found[event.id] = seconds, event
-        return Fate.KEEP
+        return SweepAction.KEEP
 
     await _visit_delayed(connection, queue, note)
     return sorted(found.values(), key=lambda one: one[0])
@@ -34,8 +34,10 @@ async def delayed(
 
 async def cancel_delayed(connection: Connection, queue: str, event_id: str) -> bool:
     """Deletes this event if it is delayed."""
-    fates = await _visit_delayed(connection, queue, lambda _, event: Fate.DROP if event.id == event_id else Fate.KEEP)
-    return Fate.DROP in fates
+    fates = await _visit_delayed(
+        connection, queue, lambda _, event: SweepAction.DROP if event.id == event_id else SweepAction.KEEP
+    )
+    return SweepAction.DROP in fates
 
 
 async def make_due(connection: Connection, queue: str, which: Callable[[Message], bool]) -> int:
@@ -43,42 +45,44 @@ async def make_due(connection: Connection, queue: str, which: Callable[[Message]
     expired. So we need no copies, and a crash can neither lose nor double an event."""
     chosen: dict[str, int | None] = {}  # by id: the event's generation
 
-    def decide(_: float, event: Message) -> Fate:
+    def decide(_: float, event: Message) -> SweepAction:
         generation = h.number(event.headers, h.GENERATION)
         if event.id not in chosen:
             chosen[event.id] = generation if which(event) else None
         # With another generation, it has run meanwhile, and waits for its next attempt.
-        return Fate.REQUEUE if chosen[event.id] == generation else Fate.KEEP
+        return SweepAction.REQUEUE if chosen[event.id] == generation else SweepAction.KEEP
 
     await _visit_delayed(connection, queue, decide)
     return sum(generation is not None for generation in chosen.values())
 
 
-async def _visit_delayed(connection: Connection, queue: str, judge: Callable[[float, Message], Fate]) -> set[Fate]:
+async def _visit_delayed(
+    connection: Connection, queue: str, judge: Callable[[float, Message], SweepAction]
+) -> set[SweepAction]:
     """Calls ``judge`` with the seconds until each delayed event is due, and the event. Returns what it has returned.
     Begins with the highest delay queue, because the events move down, and may be met twice. Ends with those that were
     due when the queue was missing, or as soon as an event is dropped."""
     coming: defaultdict[int, set[str]] = defaultdict(set)  # what moves on, by the next delay queue
-    fates: set[Fate] = set()
+    fates: set[SweepAction] = set()
 
-    async def decide(level: int, page: list[tuple[str, Message]]) -> list[Fate]:
+    async def decide(level: int, page: list[tuple[str, Message]]) -> list[SweepAction]:
         decided = []
         for key, event in page:
-            if Fate.DROP in fates:
+            if SweepAction.DROP in fates:
                 break
             seconds = due_in(queue, level, key, event)
-            fate = Fate.KEEP if seconds is None else judge(seconds, event)
+            fate = SweepAction.KEEP if seconds is None else judge(seconds, event)
             decided.append(fate)
             fates.add(fate)
             coming[level].discard(event.id)
-            if fate is Fate.REQUEUE:
+            if fate is SweepAction.REQUEUE:
                 coming[delays.next_level(key, level)].add(event.id)
         return decided
 
     try:
         for level in reversed(range(delays.RUNGS)):
             await visit(connection, delays.rung(level), partial(decide, level), awaited=coming[level])
-            if Fate.DROP in fates:
+            if SweepAction.DROP in fates:
                 return fates
         await visit_unroutable(connection, partial(decide, -1))
     except NotPermitted as error:
@@ -108,9 +112,9 @@ async def without_queue(connection: Connection) -> dict[str, int]:
     """As ``Broker.without_queue``."""
     found: Counter[str] = Counter()
 
-    async def count(page: list[tuple[str, Message]]) -> list[Fate]:
+    async def count(page: list[tuple[str, Message]]) -> list[SweepAction]:
         found.update(queue_in(key) for key, _ in page)
-        return [Fate.KEEP] * len(page)
+        return [SweepAction.KEEP] * len(page)
 
     await visit_unroutable(connection, count)
     return dict(found)

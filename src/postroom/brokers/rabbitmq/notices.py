@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.brokers.base import Answer, Cancel, Question, Take
+from postroom.brokers.base import Answer, AnswerCallback, Cancel, Question, event_question
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 
@@ -32,7 +32,7 @@ Notice = str | Question
 """A queue that may have been paused or resumed, or a question."""
 
 _answer: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
-_question: msgspec.json.Decoder[Question] = msgspec.json.Decoder(Question)
+_question: msgspec.json.Decoder[Cancel | list[str]] = msgspec.json.Decoder(Cancel | list[str])
 
 
 async def is_paused(connection: Connection, queue: str) -> bool | None:
@@ -65,10 +65,10 @@ async def set_paused(connection: Connection, queue: str, paused: bool) -> None:
         await flush(channel)
 
 
-async def ask(connection: Connection, question: Question, seconds: float, take: Take) -> None:
+async def ask(connection: Connection, question: Question, seconds: float, take: AnswerCallback) -> None:
     """As ``Broker.ask``."""
     consumers = None  # that will answer, if that is known
-    if isinstance(question, Cancel):  # all consumers of its queue answer
+    if not isinstance(question, list):  # all consumers of its queue answer
         _, consumers = await topology.counts(connection, question.queue)
     if consumers == 0:
         return
@@ -105,7 +105,9 @@ async def publish_cancelled(connection: Connection, queue: str, event_id: str) -
 
 
 def _publish(channel: Channel, question: Question, kind: str, **properties: str) -> None:
-    body = msgspec.json.encode(question)
+    body = msgspec.json.encode(
+        question if isinstance(question, list) else {**msgspec.structs.asdict(question), "how": question.how}
+    )
     channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, **properties)
 
 
@@ -127,6 +129,7 @@ async def listen(connection: Connection, heard: Callable[[Notice, str], None]) -
 
 def _notice_of(body: bytes) -> Notice:
     try:
-        return _question.decode(body)
+        sent = _question.decode(body)
     except msgspec.MsgspecError:
         return body.decode("utf-8", "replace")
+    return sent if isinstance(sent, list) else event_question(sent.queue, sent.event, sent.how)

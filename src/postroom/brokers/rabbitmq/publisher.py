@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from postroom.brokers.base import WINDOW
+from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsupported
 from postroom.threads import Gate, ServiceThread, gate
 from postroom.wire.headers import KEY, LIMIT_KEY, urgent
@@ -95,8 +95,8 @@ class Publisher:
         unpublished: list[Unpublished] = []
         under_way: deque[Call] = deque()
         try:
-            for start in range(0, len(given), WINDOW):
-                window = given[start : start + WINDOW]
+            for start in range(0, len(given), PUBLISH_WINDOW):
+                window = given[start : start + PUBLISH_WINDOW]
                 if unpublished:  # events before these are missing, so these must not arrive either
                     unpublished += [(message.id, UNSENT, "") for message in window]
                     continue

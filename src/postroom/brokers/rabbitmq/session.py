@@ -449,7 +449,7 @@ class RabbitMQSession(Session):
             if notice in self._subscriptions:
                 self.realign(self._subscriptions[notice], fresh=True)
             return
-        if self._subscriptions.keys().isdisjoint([notice.queue] if isinstance(notice, Cancel) else notice):
+        if self._subscriptions.keys().isdisjoint(notice if isinstance(notice, list) else [notice.queue]):
             return
         if isinstance(notice, Cancel) and notice.how == notices.WHEN_IT_ARRIVES:
             self._cancelled.add(CancelledEvent(notice.queue, notice.event))

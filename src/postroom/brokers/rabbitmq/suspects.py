@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from postroom.brokers.base import Delivery, Fate
+from postroom.brokers.base import Delivery, SweepAction
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -59,9 +59,9 @@ class SuspectNotes:
         All of them if this account may not use notes, because an event that kills consumers must still be buried."""
         noted: set[str] = set()
 
-        async def collect(notes: list[tuple[str, Message]]) -> list[Fate]:
+        async def collect(notes: list[tuple[str, Message]]) -> list[SweepAction]:
             noted.update(note.id for _, note in notes)
-            return [Fate.KEEP] * len(notes)
+            return [SweepAction.KEEP] * len(notes)
 
         try:
             async with self._reading, asyncio.timeout(WITHIN), await self._connect("suspects") as connection:

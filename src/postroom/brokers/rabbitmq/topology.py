@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from postroom.brokers.base import DEAD_SUFFIX, KEPT, RECENT_SUFFIX, MissingQueue, is_stream
+from postroom.brokers.base import DEAD_SUFFIX, RECENT_SUFFIX, STREAM_RETENTION, MissingQueue, is_stream
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Header
@@ -33,7 +33,7 @@ SHARDS: Final = 16
 # Constants, as for queues. RabbitMQ deletes whole segments only, so these are small.
 STREAM: Final[dict[str, Any]] = {
     "x-queue-type": "stream",
-    "x-max-age": f"{KEPT / 86400:.0f}D",
+    "x-max-age": f"{STREAM_RETENTION / 86400:.0f}D",
     "x-max-length-bytes": 4_000_000_000,
     "x-stream-max-segment-size-bytes": 16_000_000,
     "x-initial-cluster-size": 3,

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Final
 
-from postroom.brokers.base import Fate
+from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire.message import Message
 
@@ -64,8 +64,8 @@ async def bring_back(
         await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
 
 
-async def _bring(queues: set[str], page: list[tuple[str, Message]]) -> list[Fate]:
-    return [Fate.REQUEUE if queue_in(key) in queues else Fate.KEEP for key, _ in page]
+async def _bring(queues: set[str], page: list[tuple[str, Message]]) -> list[SweepAction]:
+    return [SweepAction.REQUEUE if queue_in(key) in queues else SweepAction.KEEP for key, _ in page]
 
 
 async def free_stuck(connect: Connect) -> None:
@@ -88,9 +88,9 @@ async def _free(connection: Connection) -> None:
     interrupted = await CAUGHT.exists(connection)
     delayed: set[str] = set()
 
-    async def note(page: list[tuple[str, Message]]) -> list[Fate]:
+    async def note(page: list[tuple[str, Message]]) -> list[SweepAction]:
         delayed.update(delays.goal(key) for key, _ in page)
-        return [Fate.KEEP] * len(page)
+        return [SweepAction.KEEP] * len(page)
 
     for level in range(delays.RUNGS):
         await visit(connection, delays.rung(level), note)
@@ -102,20 +102,20 @@ async def _free(connection: Connection) -> None:
     missing: set[str] = set()
     until = time.monotonic() + RETRIED
 
-    async def keep_missing(page: list[tuple[str, Message]]) -> list[Fate]:
+    async def keep_missing(page: list[tuple[str, Message]]) -> list[SweepAction]:
         """The others are copies."""
         nonlocal until
         names = {delays.goal(key) for key, _ in page} - kept
         if gone := {name for name in names if await connection.counts(name) is None}:
             missing.update(gone)
             until = max(until, time.monotonic() + LOOK)
-        return [Fate.REQUEUE if delays.goal(key) in gone else Fate.DROP for key, _ in page]
+        return [SweepAction.REQUEUE if delays.goal(key) in gone else SweepAction.DROP for key, _ in page]
 
     async def keep(key: str, event: Message) -> None:
         await confirms.republish(event, event.headers, delays.UNROUTABLE, key)
 
-    async def keep_all(page: list[tuple[str, Message]]) -> list[Fate]:
-        return [Fate.REQUEUE] * len(page)
+    async def keep_all(page: list[tuple[str, Message]]) -> list[SweepAction]:
+        return [SweepAction.REQUEUE] * len(page)
 
     if interrupted and await connection.find("exchange", SINCE_START) is None:
         # A RabbitMQ that starts passes events on before it knows all queues. So these may be no copies.

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from postroom.brokers.base import Cancel, Entry, Listener, Question, Session, StreamReader, Take
+from postroom.brokers.base import AnswerCallback, Entry, Listener, Question, Session, StreamReader
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.tables.broker import MOVED_AT_ONCE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
@@ -92,9 +92,9 @@ class SQLiteBroker(TableBroker):
         super().close()
         self._handle.disconnect()
 
-    def ask(self, question: Question, seconds: float, take: Take) -> None:
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         """Asks consumers by their sockets, which all can reach who may write the file."""
-        if isinstance(question, Cancel):
+        if not isinstance(question, list):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
             rows = self._rows("SELECT socket FROM holds WHERE socket IS NOT NULL")

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 from msgspec import structs
 
-from postroom.brokers.base import Answer, Cancel, Question, Take
+from postroom.brokers.base import Answer, AnswerCallback, Question, event_question
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
 from postroom.policy.report import WorkerReport
@@ -21,13 +21,13 @@ LARGEST = 1 << 16  # bytes of a datagram
 FULL = 2048 if sys.platform == "darwin" else LARGEST  # macOS sends no larger one
 
 
-def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: Take) -> None:
+def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: AnswerCallback) -> None:
     """As ``Broker.ask``, of the consumers with these sockets."""
     mine = WakeSocket(database)
     try:
         if mine.address is None:
             raise BrokerError(f"the consumers cannot be asked: there is no socket for their answers ({mine.trouble})")
-        words = (question.how, question.queue, question.event) if isinstance(question, Cancel) else ("", "", "")
+        words = ("", "", "") if isinstance(question, list) else (question.how, question.queue, question.event)
         datagram = ASKING + "\0".join((mine.address, *words)).encode()
         until = time.monotonic() + seconds
         ask_at = 0.0
@@ -44,7 +44,7 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
                 sender = str(sender)  # older versions answer from sockets without a name
                 answered.add(sender)
                 # Reports may need several datagrams.
-                done = isinstance(question, Cancel) and len(answered) == len(sockets)
+                done = not isinstance(question, list) and len(answered) == len(sockets)
                 if take(sender, answers.decoded(question, data)) or done:
                     return
     finally:
@@ -57,7 +57,7 @@ def decoded(received: Iterable[bytes]) -> list[tuple[str, Question]]:
     for data in received:
         with contextlib.suppress(ValueError):  # another version's, or nothing of ours
             asker, how, queue, event = data.decode().split("\0")
-            questions.append((asker, Cancel(queue, event, how) if how else []))
+            questions.append((asker, event_question(queue, event, how) if how else []))
     return questions
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from postroom.brokers.base import KEPT, Entry, StreamChanged, most_bytes
+from postroom.brokers.base import STREAM_RETENTION, Entry, StreamChanged, max_stream_size
 from postroom.brokers.tables.columns import encoded, message
 from postroom.wire.message import Message
 
@@ -43,7 +43,7 @@ def append(connection: sqlite3.Connection, stream: str, messages: Sequence[Messa
         headers = encoded(each.headers)
         size = len(each.body) + len(headers or "")
         connection.execute(_APPEND, (stream, size, each.published, each.id, headers, each.body))
-        connection.execute(_SHORTEN, (stream, time.time() - KEPT, most_bytes(stream)))
+        connection.execute(_SHORTEN, (stream, time.time() - STREAM_RETENTION, max_stream_size(stream)))
 
 
 def entry(offset: int, *columns: Any) -> Entry:

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.brokers.base import Answer, Cancel, Question
+from postroom.brokers.base import Answer, Question
 from postroom.policy.report import InHand, WorkerReport
 
 _reports: Final = msgspec.json.Decoder(WorkerReport)
@@ -20,5 +20,5 @@ def lines(answer: Answer) -> list[bytes]:
 def decoded(question: Question, data: bytes) -> Answer:
     """The answer to this question. None if it cannot be read, as another version's."""
     with suppress(msgspec.MsgspecError):
-        return _of_an_event.decode(data) if isinstance(question, Cancel) else _reports.decode_lines(data)
+        return _reports.decode_lines(data) if isinstance(question, list) else _of_an_event.decode(data)
     return None

@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
-from postroom.brokers.base import ANSWER_WITHIN, Broker, Cancelling, Fate, Figures, Found, Receive
+from postroom.brokers.base import (
+    ANSWER_TIMEOUT,
+    Broker,
+    Cancelling,
+    EventState,
+    Figures,
+    Found,
+    MoveCallback,
+    SweepAction,
+)
 from postroom.errors import BrokerError
 from postroom.wire.headers import revived
 from postroom.wire.message import Headers, Message
@@ -169,7 +178,7 @@ class TableBroker(Broker):
     def find(self, queue: str, event_id: str) -> Found | None:
         """If it was published several times, one of those that are not dead."""
         for state, due, headers, *_ in self._rows(self.statements.find, queue, event_id):
-            return Found(state, decoded(headers), max(0.0, due or 0.0))
+            return Found(EventState(state), decoded(headers), max(0.0, due or 0.0))
         return None
 
     # Changing.
@@ -177,7 +186,7 @@ class TableBroker(Broker):
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Deletes the event, or asks the consumer that has it."""
         how = Cancelling.ANY if running else Cancelling.UNSTARTED
-        until = time.monotonic() + ANSWER_WITHIN
+        until = time.monotonic() + ANSWER_TIMEOUT
         while (deleted := self._delete_waiting(queue, event_id)) is None:
             answer = self.cancel_in_hand(queue, event_id, how)
             if answer is not None or time.monotonic() > until:
@@ -195,24 +204,26 @@ class TableBroker(Broker):
                 total += due
         return total
 
-    def sweep_dead(self, queue: str, judge: Callable[[Message], Fate]) -> dict[Fate, int]:
+    def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
         """Asks ``judge`` about every dead letter. If it raises, its page stays and earlier ones are done. A letter
         that another sweep has taken meanwhile counts as kept."""
-        met = dict.fromkeys(Fate, 0)
+        met = dict.fromkeys(SweepAction, 0)
         for page in self._dead_pages(queue, REQUEUED_AT_ONCE):
             judged = [(number, letter, judge(letter)) for number, letter in page]
-            dropped = [(number, letter) for number, letter, fate in judged if fate is Fate.DROP]
-            again = [(number, revived(letter.headers)) for number, letter, fate in judged if fate is Fate.REQUEUE]
+            dropped = [(number, letter) for number, letter, fate in judged if fate is SweepAction.DROP]
+            again = [
+                (number, revived(letter.headers)) for number, letter, fate in judged if fate is SweepAction.REQUEUE
+            ]
             gone = self._change(self.statements.delete_dead, dropped) if dropped else 0
             requeued = self._requeue(queue, again) if again else 0
             if requeued:
                 self._notify(queue, requeued)
-            met[Fate.DROP] += gone
-            met[Fate.REQUEUE] += requeued
-            met[Fate.KEEP] += len(page) - gone - requeued
+            met[SweepAction.DROP] += gone
+            met[SweepAction.REQUEUE] += requeued
+            met[SweepAction.KEEP] += len(page) - gone - requeued
         return met
 
-    def move_out(self, queue: str, receive: Receive) -> None:
+    def move_out(self, queue: str, receive: MoveCallback) -> None:
         """Hands over the events that wait now. Those that are due in the same second go together."""
         for ready in self._take_ready(queue):
             receive(ready, 0, False)

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.brokers.base import WINDOW
+from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown
 from postroom.threads import Gate, ServiceThread, gate
 from postroom.wire.message import Message
@@ -73,10 +73,10 @@ class TablePublisher:
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
         """As ``Broker.publish``."""
-        for start in range(0, len(messages), WINDOW):
+        for start in range(0, len(messages), PUBLISH_WINDOW):
             now = time.monotonic()
             due = now + delay if delay > 0 else None
-            call = Call(queue, messages[start : start + WINDOW], due, now + timeout, gate())
+            call = Call(queue, messages[start : start + PUBLISH_WINDOW], due, now + timeout, gate())
             try:
                 self._thread.put(call)
                 in_time = call.gate.wait(timeout + LEEWAY)
@@ -90,7 +90,7 @@ class TablePublisher:
                 elif not call.gate.wait(1.0):
                     call.doubt(f"{self._names[1]} does not answer")
             if call.error is not None:
-                call.error.unpublished += tuple(message.id for message in messages[start + WINDOW :])
+                call.error.unpublished += tuple(message.id for message in messages[start + PUBLISH_WINDOW :])
                 raise call.error
 
     def close(self) -> None:

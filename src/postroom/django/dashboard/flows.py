@@ -7,7 +7,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from msgspec import structs
 
-from postroom.brokers.base import Broker, Cancelling, Fate
+from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.flow import notify_flow
 from postroom.operate import dead, flow_details, flows
@@ -92,7 +92,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
     done: object = True
     match action:
         case "requeue":
-            done = dead.move(broker, [queue], lambda letter: letter.id == event, Fate.REQUEUE, lambda _: None)
+            done = dead.move(broker, [queue], lambda letter: letter.id == event, SweepAction.REQUEUE, lambda _: None)
         case "retry":
             done = broker.make_due(queue, lambda message: message.id == event)
         case "notify":

@@ -10,7 +10,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
-from postroom.brokers.base import Broker, Cancelling, Fate
+from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import PostroomError
 from postroom.operate import dead
 from postroom.operate.formatting import UNKNOWN, counted, moment, span
@@ -278,13 +278,13 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
 
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
     """Requeues or drops all letters with this error, or those that are selected."""
-    fate = Fate.DROP if "drop" in request.POST else Fate.REQUEUE
+    fate = SweepAction.DROP if "drop" in request.POST else SweepAction.REQUEUE
     ids = set(request.POST.getlist("id"))
     everything = request.POST.get(fate.value) == "all"
     same = dead.with_same_error(error)
     chooser = same if everything else lambda message: message.id in ids and same(message)
     watched = watch()
-    done = "requeued" if fate is Fate.REQUEUE else "dropped"
+    done = "requeued" if fate is SweepAction.REQUEUE else "dropped"
 
     def sweep() -> int:
         try:
