@@ -9,9 +9,12 @@ from postroom.consumer import executor_process
 from postroom.consumer.executor_process import ExecutorProcess
 from postroom.consumer.in_flight import InFlightEvent
 from postroom.executor.protocol import QueueDeclaration, Start
+from postroom.queues.assign import WorkerKind
 from postroom.wire.message import Message, new_id
 
-DECLARED = QueueDeclaration(name="q", kind="function", max_attempts=1, backoff=1.0, max_crashes=1, max_bytes=1000)
+DECLARED = QueueDeclaration(
+    name="q", kind=WorkerKind.FUNCTION, max_attempts=1, backoff=1.0, max_crashes=1, max_bytes=1000
+)
 
 
 class Looked(dict[int, InFlightEvent]):

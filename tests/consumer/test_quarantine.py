@@ -10,6 +10,7 @@ from postroom.consumer.quarantine import Quarantine
 from postroom.consumer.queue_state import QueueState
 from postroom.consumer.settlement import Settlement
 from postroom.executor.protocol import QueueDeclaration
+from postroom.queues.assign import WorkerKind
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -68,7 +69,9 @@ def test_a_marked_event_that_is_cancelled_before_it_begins_does_not_run():
 
 def queue_of(name):
     queue = QueueState(
-        QueueDeclaration(name=name, kind="function", max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000)
+        QueueDeclaration(
+            name=name, kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000
+        )
     )
     queue.prefetch = 1
     return queue

@@ -14,11 +14,12 @@ from postroom.consumer.queue_state import QueueState
 from postroom.consumer.settlement import Settlement
 from postroom.executor.protocol import QueueDeclaration
 from postroom.policy.verdict import Ack
+from postroom.queues.assign import WorkerKind
 from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message
 
 DECLARATION = QueueDeclaration(
-    name="q", kind="function", max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
+    name="q", kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None
 )
 
 

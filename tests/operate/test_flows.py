@@ -11,7 +11,8 @@ from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import PostroomError
 from postroom.extensions.flows.waiting import Waiting
-from postroom.extensions.results.results import BEGUN, DEAD, DONE, RUNS, SLEEPS, WAITS, results_beside
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate import flows
 from postroom.operate.flow_details import Step, look
 from postroom.operate.flows import Flow
@@ -137,10 +138,10 @@ def write_flows(to: Broker) -> None:
     assert its is not None
     for number in range(1, 4):
         waiting = Waiting("shop", Message(f"order-{number}", b"1", {}, 1.0), "parse")
-        its.set_own(f"order-{number}", WAITS, "", msgspec.json.encode(waiting))
-    its.set_own("order-s", SLEEPS, "", b"5e9")
-    its.set_own("order-d", RUNS, "", b"null")
-    its.change_own("order-d", RUNS, DEAD, b'"no \\u001b money"', 60)
-    its.add("order-1", "parse", 0, BEGUN, "shop:parse 1", b"1000")
+        its.set_own(f"order-{number}", FlowState.WAITING, "", msgspec.json.encode(waiting))
+    its.set_own("order-s", FlowState.SLEEPING, "", b"5e9")
+    its.set_own("order-d", FlowState.RUNNING, "", b"null")
+    its.change_own("order-d", FlowState.RUNNING, FlowState.DEAD, b'"no \\u001b money"', 60)
+    its.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
     for item in range(1, 18):
-        its.add("order-1", "parse", item, DONE, "", b"1")
+        its.add("order-1", "parse", item, StepState.DONE, "", b"1")

@@ -10,7 +10,8 @@ import pytest
 
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
-from postroom.extensions.results.results import DONE, RUNS, WAITS, results_of
+from postroom.extensions.results.results import results_of
+from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.move import move
 from postroom.runtime import runtime
 from postroom.wire import headers as h
@@ -113,18 +114,18 @@ def test_interrupted_it_loses_nothing_and_goes_on(brokers: tuple[Broker, Broker]
 def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) -> None:
     old, new = (results_of(broker, "orders") for broker in brokers)
     for n in range(3):
-        old.set_own(f"e{n}", WAITS, "", b'"how it goes on"')
+        old.set_own(f"e{n}", FlowState.WAITING, "", b'"how it goes on"')
         for item in range(4):
-            old.add(f"e{n}", "pack", item, DONE, "called", b"%d" % item, kept=60)
-    new.set_own("e0", RUNS, "", b"null")  # an earlier move was interrupted
-    results_of(brokers[0], "empty").set_own("other", DONE, "", b"1")
+            old.add(f"e{n}", "pack", item, StepState.DONE, "called", b"%d" % item, kept=60)
+    new.set_own("e0", FlowState.RUNNING, "", b"null")  # an earlier move was interrupted
+    results_of(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", False)
 
     (moved,) = move(*brokers, ["orders"], PATIENCE, lambda _: None)
 
     assert (moved.events, moved.results) == (0, 3)
     assert not old.has_any()
-    assert [row.state for row in new.of("e0")] == [RUNS, *[DONE] * 4]
+    assert [row.state for row in new.of("e0")] == [FlowState.RUNNING, *[StepState.DONE] * 4]
     assert [(row.step, row.item, row.body) for row in new.of("e2")] == [
         ("", 0, b'"how it goes on"'),
         *(("pack", item, b"%d" % item) for item in range(4)),
@@ -136,7 +137,7 @@ def test_what_the_applications_database_remembers_stays(
     brokers: tuple[Broker, Broker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""
-    results_of(brokers[0], "orders").set_own("e1", DONE, "", b"1")
+    results_of(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", False)
     its = brokers[0].results
     assert its is not None

@@ -7,6 +7,7 @@ from postroom.policy.verdict import (
     Ack,
     Bury,
     FailedAttempt,
+    FailureKind,
     Limits,
     Moment,
     Reschedule,
@@ -32,12 +33,12 @@ def message(**headers: str | float) -> Message:
     return Message("id", b"{}", its, 900.0)
 
 
-def after(kind: str, message: Message, after: float = 0.0, limits: Limits = LIMITS) -> Verdict:
+def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Limits = LIMITS) -> Verdict:
     return after_failure(message, FailedAttempt(kind, "ValueError: no", "the traceback", after, 0.1), limits, NOW)
 
 
 def test_the_first_failure() -> None:
-    verdict = after("failed", message())
+    verdict = after(FailureKind.FAILED, message())
     assert isinstance(verdict, Reschedule)
     assert verdict.delay == 2.0
     assert verdict.headers == {
@@ -52,7 +53,7 @@ def test_the_first_failure() -> None:
 
 def test_a_retried_event_has_a_short_traceback() -> None:
     verdict = after_failure(
-        message(), FailedAttempt("failed", "no", "begin" + "x" * 5000 + "end", 0.0, 0.1), LIMITS, NOW
+        message(), FailedAttempt(FailureKind.FAILED, "no", "begin" + "x" * 5000 + "end", 0.0, 0.1), LIMITS, NOW
     )
     assert isinstance(verdict, Reschedule)
     traceback = h.text(verdict.headers, h.TRACEBACK)
@@ -62,7 +63,7 @@ def test_a_retried_event_has_a_short_traceback() -> None:
 
 
 def test_the_second_failure_keeps_the_first_ones_time() -> None:
-    verdict = after("failed", message(attempts=1, first_failed=950.0, generation=4))
+    verdict = after(FailureKind.FAILED, message(attempts=1, first_failed=950.0, generation=4))
     assert isinstance(verdict, Reschedule)
     assert verdict.delay == 4.0
     assert verdict.headers[h.FIRST_FAILED] == 950.0
@@ -70,7 +71,7 @@ def test_the_second_failure_keeps_the_first_ones_time() -> None:
 
 
 def test_the_last_failure_buries() -> None:
-    verdict = after("failed", message(attempts=2, first_failed=950.0))
+    verdict = after(FailureKind.FAILED, message(attempts=2, first_failed=950.0))
     assert isinstance(verdict, Bury)
     assert verdict.headers[h.REASON] == "all 3 attempts failed, the last with ValueError: no"
     assert verdict.headers[h.TRACEBACK] == "the traceback"
@@ -85,26 +86,26 @@ def test_foreign_nonsense_in_the_headers_counts_as_absent(attempts: object) -> N
     nonsense = message()
     nonsense.headers[h.ATTEMPTS] = attempts  # type: ignore[assignment]
     nonsense.headers[h.FIRST_FAILED] = attempts  # type: ignore[assignment]
-    verdict = after("failed", nonsense)
+    verdict = after(FailureKind.FAILED, nonsense)
     assert isinstance(verdict, Reschedule)
     assert verdict.headers[h.ATTEMPTS] == 1
 
 
 def test_the_signals() -> None:
-    assert after("drop", message()) == Ack()
-    snoozed = after("retry", message(attempts=2), 7.0)
+    assert after(FailureKind.DROP, message()) == Ack()
+    snoozed = after(FailureKind.RETRY, message(attempts=2), 7.0)
     assert isinstance(snoozed, Reschedule)
     assert snoozed.delay == 7.0
     assert snoozed.headers[h.ATTEMPTS] == 2
-    buried = after("bury", message())
+    buried = after(FailureKind.BURY, message())
     assert isinstance(buried, Bury)
     assert buried.headers[h.REASON] == "the worker buried it: ValueError: no"
-    rubbish = after("rubbish", message())
+    rubbish = after(FailureKind.UNDECODABLE, message())
     assert isinstance(rubbish, Bury)
 
 
 def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() -> None:
-    busy = FailedAttempt("retry", "busy", "", 60.0, 0.1, max_attempts=3)
+    busy = FailedAttempt(FailureKind.RETRY, "busy", "", 60.0, 0.1, max_attempts=3)
     first = after_failure(message(), busy, LIMITS, NOW)
     assert isinstance(first, Reschedule)
     assert (first.delay, first.headers[h.ATTEMPTS]) == (60.0, 1)
@@ -115,21 +116,21 @@ def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() ->
 
 def test_a_newer_version_waits_for_newer_workers() -> None:
     """It has not begun, so no attempt is counted, however many are allowed."""
-    first = after("newer", message(attempts=2, suspect=True))
+    first = after(FailureKind.NEWER, message(attempts=2, suspect=True))
     assert isinstance(first, Reschedule)
     assert (first.delay, first.headers[h.NEWER_SINCE], first.headers[h.ATTEMPTS]) == (3.75, 1000.0, 2)
     assert first.headers[h.LAST_ERROR] == "waits for newer code: ValueError: no"
     assert h.SUSPECT not in first.headers
-    later = after("newer", message(newer_since=1000.0 - 86_399))
+    later = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_399))
     assert isinstance(later, Reschedule)
     assert later.delay == 225.0
-    last = after("newer", message(newer_since=1000.0 - 86_400))
+    last = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_400))
     assert isinstance(last, Bury)
     assert h.text(last.headers, h.REASON) == "no worker with newer code came within a day: ValueError: no"
 
 
-@pytest.mark.parametrize("kind", ["failed", "retry"])
-def test_an_event_that_has_begun_has_found_its_code(kind: str) -> None:
+@pytest.mark.parametrize("kind", [FailureKind.FAILED, FailureKind.RETRY])
+def test_an_event_that_has_begun_has_found_its_code(kind: FailureKind) -> None:
     verdict = after(kind, message(newer_since=990.0))
     assert isinstance(verdict, Reschedule)
     assert h.NEWER_SINCE not in verdict.headers
@@ -141,14 +142,14 @@ def test_an_event_that_has_begun_has_found_its_code(kind: str) -> None:
 def test_an_event_with_a_key_waits_in_its_place_for_newer_code() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     verdict = after_failure(
-        message(generation=4, newer_since=1.0), FailedAttempt("newer", "no", "", 0.0, 0.1), limits, NOW
+        message(generation=4, newer_since=1.0), FailedAttempt(FailureKind.NEWER, "no", "", 0.0, 0.1), limits, NOW
     )
     assert isinstance(verdict, Reschedule)
     assert verdict.headers[h.GENERATION] == 4
 
 
 def test_a_failure_clears_a_suspicion() -> None:
-    verdict = after("failed", message(suspect=True))
+    verdict = after(FailureKind.FAILED, message(suspect=True))
     assert isinstance(verdict, Reschedule)
     assert h.SUSPECT not in verdict.headers
 
@@ -167,7 +168,7 @@ def test_a_crash_is_an_attempt() -> None:
 
 
 def test_what_a_worker_buries_was_an_attempt() -> None:
-    verdict = after("bury", message(attempts=1))
+    verdict = after(FailureKind.BURY, message(attempts=1))
     assert isinstance(verdict, Bury)
     assert verdict.headers[h.ATTEMPTS] == 2
 
@@ -187,7 +188,7 @@ def test_a_suspect_is_marked_and_nothing_counted() -> None:
 
 
 def test_a_revived_letter_starts_anew() -> None:
-    dead = after("failed", message(attempts=2, crashes=1))
+    dead = after(FailureKind.FAILED, message(attempts=2, crashes=1))
     assert isinstance(dead, Bury)
     assert h.revived(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
 
@@ -195,7 +196,7 @@ def test_a_revived_letter_starts_anew() -> None:
 def test_in_place_for_ten_minutes_at_most() -> None:
     limits = structs.replace(LIMITS, in_place=True)
     fails = message(generation=4)
-    verdict = after("failed", fails, limits=limits)
+    verdict = after(FailureKind.FAILED, fails, limits=limits)
     assert isinstance(verdict, Reschedule)
     assert verdict.delay == 2.0
     assert verdict.headers == {
@@ -206,11 +207,11 @@ def test_in_place_for_ten_minutes_at_most() -> None:
         h.TRACEBACK: "the traceback",
         h.HELD: 1000.0,
     }
-    verdict = after("retry", message(held=410.0), 300.0, limits)
+    verdict = after(FailureKind.RETRY, message(held=410.0), 300.0, limits)
     assert isinstance(verdict, Reschedule)
     assert verdict.delay == 10.0
     assert h.GENERATION not in verdict.headers
-    buried = after("failed", message(held=400.0), limits=limits)
+    buried = after(FailureKind.FAILED, message(held=400.0), limits=limits)
     assert isinstance(buried, Bury)
     reason = "it was retried in place for 10 minutes, and its followers waited: ValueError: no"
     assert buried.headers[h.REASON] == reason
@@ -220,20 +221,22 @@ def test_in_place_for_ten_minutes_at_most() -> None:
 ASKED: dict[str, str | float] = {"reply_to": "here", "deadline": 1010.0}
 
 
-@pytest.mark.parametrize("kind", ["failed", "rubbish", "newer", "drop", "expired"])
-def test_a_request_that_fails_is_done(kind: str) -> None:
+@pytest.mark.parametrize(
+    "kind", [FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER, FailureKind.DROP, FailureKind.EXPIRED]
+)
+def test_a_request_that_fails_is_done(kind: FailureKind) -> None:
     assert after(kind, message(**ASKED)) == Ack()
 
 
 def test_a_request_is_retried_up_to_its_deadline() -> None:
-    assert after("retry", message(**ASKED), 9.9) == Reschedule(message(generation=1, **ASKED).headers, 9.9)
-    assert after("retry", message(**ASKED), 10.0) == Ack()
-    assert isinstance(after("retry", message(reply_to="here"), 1e6), Reschedule)
+    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(message(generation=1, **ASKED).headers, 9.9)
+    assert after(FailureKind.RETRY, message(**ASKED), 10.0) == Ack()
+    assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), Reschedule)
 
 
 def test_a_buried_request_is_none_any_more() -> None:
     for verdict in (
-        after("bury", message(**ASKED, correlation_id="7")),
+        after(FailureKind.BURY, message(**ASKED, correlation_id="7")),
         after_crash(message(**ASKED, crashes=1), "was killed", LIMITS, NOW),
     ):
         assert isinstance(verdict, Bury)
@@ -243,22 +246,22 @@ def test_a_buried_request_is_none_any_more() -> None:
 @pytest.mark.parametrize(
     ("kind", "error", "name", "text"),
     [
-        ("failed", "shop.NoSuchUser: no user 7: nobody", "shop.NoSuchUser", "no user 7: nobody"),
-        ("failed", "KeyboardInterrupt", "KeyboardInterrupt", ""),
-        ("rubbish", "Expected `int`", "BadBody", "Expected `int`"),
-        ("newer", "Expected `int`", "BadBody", "Expected `int`"),
-        ("drop", "out of date", "Drop", "out of date"),
-        ("bury", "no such town", "Bury", "no such town"),
-        ("retry", "not yet", "Retry", "not yet"),
+        (FailureKind.FAILED, "shop.NoSuchUser: no user 7: nobody", "shop.NoSuchUser", "no user 7: nobody"),
+        (FailureKind.FAILED, "KeyboardInterrupt", "KeyboardInterrupt", ""),
+        (FailureKind.UNDECODABLE, "Expected `int`", "BadBody", "Expected `int`"),
+        (FailureKind.NEWER, "Expected `int`", "BadBody", "Expected `int`"),
+        (FailureKind.DROP, "out of date", "Drop", "out of date"),
+        (FailureKind.BURY, "no such town", "Bury", "no such town"),
+        (FailureKind.RETRY, "not yet", "Retry", "not yet"),
     ],
 )
-def test_an_error_by_name(kind: str, error: str, name: str, text: str) -> None:
+def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
     assert reply_to_failure(kind, error, Ack()) == of_error(name, text)
 
 
 def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
-    assert reply_to_failure("retry", "not yet", Reschedule({}, 1.0)) is None
-    assert reply_to_failure("expired", "too late", Ack()) is None
+    assert reply_to_failure(FailureKind.RETRY, "not yet", Reschedule({}, 1.0)) is None
+    assert reply_to_failure(FailureKind.EXPIRED, "too late", Ack()) is None
 
 
 def test_a_burial() -> None:

@@ -25,6 +25,7 @@ from postroom.policy import prefetch
 from postroom.policy.blame import how_it_ended
 from postroom.policy.main_thread import wants_main_thread
 from postroom.policy.retry import restart_delay
+from postroom.policy.verdict import FailureKind
 
 from .deliveries import Deliveries
 from .executor_process import ExecutorProcess, Executors
@@ -396,6 +397,6 @@ class ExecutorPool:
 
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
     """Whether the worker may have failed because it does not have the main thread."""
-    if not executor.shared or executor.alone or failed.kind != "failed":
+    if not executor.shared or executor.alone or failed.kind != FailureKind.FAILED:
         return False
     return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

@@ -40,6 +40,7 @@ from postroom.executor.protocol import (
     new_scoreboard_file,
 )
 from postroom.policy.blame import how_it_ended
+from postroom.queues.assign import WorkerKind
 from postroom.wire.event import Progress
 
 from .in_flight import InFlightEvent, State
@@ -198,7 +199,7 @@ class ExecutorProcess:
         kinds = {queue.name: queue.kind for queue in self.queues}
         for place, event in self.events.items():
             if self._scoreboard.states[place] == RUNNING:
-                if kinds[event.delivery.queue] == "batch":
+                if kinds[event.delivery.queue] == WorkerKind.BATCH:
                     batches.setdefault(event.delivery.queue, []).append(event)
                 else:
                     alone.append([event])

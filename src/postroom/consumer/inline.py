@@ -28,6 +28,7 @@ from postroom.executor.report import Report
 from postroom.executor.runner import QueueRunner
 from postroom.executor.slot import Slot
 from postroom.queues import registry
+from postroom.queues.assign import WorkerKind
 from postroom.wire.headers import marked
 from postroom.wire.message import Headers, Message
 
@@ -190,9 +191,9 @@ class InlineConsumer:
         messages = [event.delivery.message for event in events]
         items = [Item(m.id, m.body, m.headers, m.published, place) for place, m in enumerate(messages, 1)]
         slot, runner = self._slot, report.runner
-        if runner.kind == "batch":
+        if runner.kind == WorkerKind.BATCH:
             consume_batch(report, items, slot)
-        elif runner.kind == "async":
+        elif runner.kind == WorkerKind.ASYNC:
             self._scoreboard.mark_all([item.place for item in items], SENT)
             consume_here(report, items, slot)
         else:

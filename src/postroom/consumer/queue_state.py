@@ -11,6 +11,7 @@ from postroom.policy import prefetch
 from postroom.policy.failures import Failures
 from postroom.policy.unique import unique_key
 from postroom.policy.urgent import IN_A_ROW
+from postroom.queues.assign import WorkerKind
 from postroom.wire import headers as h
 
 from .in_flight import InFlightEvent
@@ -76,7 +77,7 @@ class QueueState:
     @property
     def is_batch(self) -> bool:
         """Its worker takes lists of events."""
-        return self.declaration.kind == "batch"
+        return self.declaration.kind == WorkerKind.BATCH
 
     def order_of(self, event: InFlightEvent) -> KeyOrder | None:
         """The order in which the event has a place. None for an event without a key."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 from postroom.brokers.base import Delivery, Session
 from postroom.executor.protocol import Done, Failed
 from postroom.policy import verdict as policy
-from postroom.policy.verdict import Ack, Bury, Limits, Moment, Reschedule, Verdict
+from postroom.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
 from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply, of_error
@@ -30,7 +30,10 @@ log = logging.getLogger("postroom")
 _HOST: Final = socket.gethostname()
 STUCK: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 HOOKS: Final = 10.0  # seconds that a burial waits for the functions of ``on_buried``
-_NO_EXCEPTIONS: Final = {"rubbish": "a payload that is not of the queue's type", "retry": "Retry"}
+_NO_EXCEPTIONS: Final = {
+    FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
+    FailureKind.RETRY: "Retry",
+}
 
 
 class Settlement:
@@ -144,20 +147,20 @@ class Settlement:
             self.cancelled(event, event.cancelled, f" after {duration(failed.seconds)}", failed.traceback)
             return
         verdict = policy.after_failure(delivery.message, failed, self.limits(event), self.moment())
-        if failed.kind == "drop":
+        if failed.kind is FailureKind.DROP:
             self._log.dropped(delivery, failed.error, failed.seconds)
-        elif failed.kind == "expired":
+        elif failed.kind is FailureKind.EXPIRED:
             self._log.expired(delivery, failed.error)
-        elif failed.kind == "newer":
+        elif failed.kind is FailureKind.NEWER:
             self._queues[delivery.queue].failures.newer(time.monotonic())
             if isinstance(verdict, Reschedule):
                 self._log.needs_newer_code(delivery, failed.error, verdict.delay)
             else:
                 self._log.verdict(delivery, verdict)
-        elif failed.kind == "retry" and isinstance(verdict, Reschedule):
+        elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
             self._log.retry_requested(delivery, failed.after, failed.error, failed.seconds)
         else:
-            its_own = failed.kind == "bury"  # the worker has decided that, so it works
+            its_own = failed.kind is FailureKind.BURY  # the worker has decided that, so it works
             self._log.verdict(delivery, verdict, failed.seconds, "" if its_own else failed.traceback)
             if isinstance(verdict, Ack):
                 self._log.request_failed(delivery, failed.error, failed.traceback)

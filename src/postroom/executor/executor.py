@@ -20,7 +20,7 @@ from postroom.brokers.connect import may_join_transactions
 from postroom.child_processes import handle_signal, restore_python_path
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import discovery, exception_text, project, registry
-from postroom.queues.assign import Assignment
+from postroom.queues.assign import Assignment, WorkerKind
 from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import current, override, settings
 from postroom.wire import event
@@ -230,7 +230,7 @@ def _started(inbox: Iterator[Any], send: Callable[[Up], None], log: worker_log.W
 def _start(assignment: Assignment, alone: bool) -> Started:
     """Starts a worker. If it is ``alone`` and consumes one event at a time, it has the main thread. There a signal
     ends even a system call at the soft time limit."""
-    if assignment.kind == "async" or (alone and assignment.options.concurrency == 1):
+    if assignment.kind == WorkerKind.ASYNC or (alone and assignment.options.concurrency == 1):
         return QueueRunner(assignment), None
     thread = OwnThread(f"postroom-{assignment.queue.name}-0")
     return thread.call(partial(QueueRunner, assignment)), thread
@@ -275,7 +275,7 @@ class Workers:
             self._slots += slots
             report = Report(runner, scoreboard, send, self._waiting, recycles)
             self._reports.append(report)
-            if runner.kind == "async":
+            if runner.kind == WorkerKind.ASYNC:
                 from . import async_worker
 
                 self._loop = self._loop or async_worker.LoopThread()
@@ -384,7 +384,7 @@ class WorkerThreads:
 
     def put(self, items: list[Item]) -> None:
         """Takes events to consume, or one batch."""
-        if self._runner.kind == "batch":
+        if self._runner.kind == WorkerKind.BATCH:
             self._jobs.put(items)
         else:
             for item in items:

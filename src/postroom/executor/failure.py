@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
+from postroom.policy.verdict import FailureKind
 from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry
@@ -12,9 +13,9 @@ from .protocol import Failed
 
 
 class Undecodable(Exception):
-    """The body is no payload of this queue. ``kind``: ``newer`` if only newer code can read it, or ``rubbish``."""
+    """The body is not a valid payload. ``kind`` is NEWER if only newer code can read it, or else UNDECODABLE."""
 
-    def __init__(self, reason: str, kind: str) -> None:
+    def __init__(self, reason: str, kind: FailureKind) -> None:
         super().__init__(reason)
         self.kind = kind
 
@@ -24,12 +25,12 @@ class Expired(Exception):
 
 
 _KINDS: Final = {
-    Expired: "expired",
-    Retry: "retry",
-    Bury: "bury",
-    EventCancelled: "cancelled",
-    NeedsNewerCode: "newer",
-    Drop: "drop",
+    Expired: FailureKind.EXPIRED,
+    Retry: FailureKind.RETRY,
+    Bury: FailureKind.BURY,
+    EventCancelled: FailureKind.CANCELLED,
+    NeedsNewerCode: FailureKind.NEWER,
+    Drop: FailureKind.DROP,
 }
 
 
@@ -45,22 +46,24 @@ def failure(
     code, which may raise as well. Even then there is an outcome."""
     try:
         signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))
-        kind = error.kind if isinstance(error, Undecodable) else next(signals, "failed")
-        text = exception_text.sentence(error) if kind == "failed" else exception_text.text(error)
+        kind = error.kind if isinstance(error, Undecodable) else next(signals, FailureKind.FAILED)
+        text = exception_text.sentence(error) if kind is FailureKind.FAILED else exception_text.text(error)
         rule, after = rule_for(error, rules), 0.0
         if isinstance(error, Retry):
             rule = RetryRule(error.max_attempts)
             after = Retry(after=error.after).after  # checked again: it may have been changed
-        elif rule.drop and kind == "failed":
-            kind = "drop"
-        traced = kind in ("failed", "bury", "cancelled") or (kind == "retry" and rule.max_attempts is not None)
+        elif rule.drop and kind is FailureKind.FAILED:
+            kind = FailureKind.DROP
+        traced = kind in (FailureKind.FAILED, FailureKind.BURY, FailureKind.CANCELLED) or (
+            kind is FailureKind.RETRY and rule.max_attempts is not None
+        )
         trace = exception_text.of_worker(error) if traced else ""
         rules_of_its_own = rule.max_attempts, rule.backoff
         failed = Failed(
             kind, text, trace, after, seconds, *rules_of_its_own, checkpointed, queue=queue, places=[place]
         )
-        failed.needs_main_thread = kind == "failed" and needs_main_thread(error)
+        failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above
         text = f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})"
-        return Failed("failed", text, "", 0.0, seconds, queue=queue, places=[place])
+        return Failed(FailureKind.FAILED, text, "", 0.0, seconds, queue=queue, places=[place])

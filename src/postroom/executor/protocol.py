@@ -17,7 +17,7 @@ from msgspec import Struct, structs
 
 from postroom.log_lines import LogStyle
 from postroom.policy.verdict import FailedAttempt
-from postroom.queues.assign import Options
+from postroom.queues.assign import Options, WorkerKind
 from postroom.queues.queue import Throttle
 from postroom.queues.schedule_times import Schedule
 from postroom.url import masked
@@ -58,7 +58,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     """A queue that has a worker, as the consumer needs to know it: its worker's options, and its own."""
 
     name: str
-    kind: str
+    kind: WorkerKind
     max_attempts: int
     backoff: float
     max_crashes: int

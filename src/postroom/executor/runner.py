@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any, NoReturn
 
 from postroom.errors import Unsupported
-from postroom.queues.assign import Assignment
+from postroom.policy.verdict import FailureKind
+from postroom.queues.assign import Assignment, WorkerKind
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
@@ -46,11 +47,11 @@ class QueueRunner:
         self.context = copy_context()
         if inspect.isclass(assignment.target):
             self._worker = self.context.run(assignment.target)
-            consume = self._worker.consume_batch if self.kind == "batch" else self._worker.consume
+            consume = self._worker.consume_batch if self.kind == WorkerKind.BATCH else self._worker.consume
             self.context.run(self._worker.start)
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
-        self.handler = (_in_this_process_async if self.kind == "async" else _in_this_process)(consume)
+        self.handler = (_in_this_process_async if self.kind == WorkerKind.ASYNC else _in_this_process)(consume)
         try:
             for extension in reversed(self._select(Extension.wrap)):
                 self.handler = extension.wrap(name, self.handler)
@@ -118,7 +119,7 @@ class QueueRunner:
                 if h.REPLY_TO in headers
                 else f"it expired {late:.1f} s ago"
             )
-        if self.kind == "batch" and h.awaits_result(headers):
+        if self.kind == WorkerKind.BATCH and h.awaits_result(headers):
             raise Unsupported(
                 f"queue {self.name!r} has a batch worker, which returns no results; publish to it instead"
             )
@@ -133,8 +134,8 @@ class QueueRunner:
         except BadBody as error:
             if version > self.queue.version:
                 known = f"its payload has version {version}, and this worker knows version {self.queue.version}"
-                raise Undecodable(f"{known}: {error}", "newer") from error
-            raise Undecodable(str(error), "rubbish") from error
+                raise Undecodable(f"{known}: {error}", FailureKind.NEWER) from error
+            raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
     def _upgraded(self, body: bytes, version: int) -> Any:
         assert self.queue.upgrade is not None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from postroom.policy.verdict import Ack, Bury, FailedAttempt, Limits, Moment, after_failure
+from postroom.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
 from postroom.queues import registry
 from postroom.runtime.extension import Extension
 from postroom.wire import headers as h
@@ -39,7 +39,7 @@ class Sentry(Extension):
             declared = registry.queue(queue)
             limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
-            if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind == "failed"):
+            if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind is FailureKind.FAILED):
                 with sdk.new_scope() as scope:
                     scope.set_tag("event", message.id)
                     scope.set_tag("attempt", str(h.number(message.headers, h.ATTEMPTS) + 1))

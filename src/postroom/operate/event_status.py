@@ -9,7 +9,8 @@ from msgspec import Struct
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.extensions.flows.waiting import Waiting
 from postroom.extensions.results import outcomes
-from postroom.extensions.results.results import BEGUN, DEAD, DONE, FAILED, WAITS, Row, results
+from postroom.extensions.results.results import Row, results
+from postroom.extensions.results.states import FlowState, ResultState, StepState
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import Queue
@@ -79,14 +80,14 @@ def _outcome(queue: str, event_id: str) -> EventStatus | None:
     outcome = outcomes.outcome(queue, event_id)
     if outcome is None:
         return None
-    if outcome.state == WAITS:
+    if outcome.state == FlowState.WAITING:
         return EventStatus("waiting", progress=_of_parallel_steps(queue, event_id, outcome))
-    if outcome.state not in (DONE, DEAD, FAILED):
+    if outcome.state not in (*ResultState, FlowState.DEAD):  # an ended flow has the same integers as a result
         return None
     value = msgspec.json.decode(outcome.body)
-    if outcome.state == FAILED and value is None:  # a flow that was cancelled
+    if outcome.state == FlowState.CANCELLED and value is None:
         return None
-    if outcome.state == DONE:
+    if outcome.state == ResultState.DONE:
         return EventStatus("done", result=value)
     return EventStatus("dead", error=value if isinstance(value, str) else "")  # only a flow's dead letter says why
 
@@ -95,7 +96,7 @@ def _of_parallel_steps(queue: str, event_id: str, flow: Row) -> Progress | None:
     """How many are done, if the flow waits for several."""
     step, stored = msgspec.json.decode(flow.body, type=Waiting).step, results(queue)
     begun = stored.one(event_id, step)
-    count = 0 if begun is None or begun.state != BEGUN else msgspec.json.decode(begun.body)
+    count = 0 if begun is None or begun.state != StepState.STARTED else msgspec.json.decode(begun.body)
     return Progress(stored.count_items(event_id, step), count) if count > 1 else None
 
 

@@ -9,7 +9,8 @@ from msgspec import Struct, structs
 from postroom.brokers.base import Broker, EventState
 from postroom.extensions.flows.failure import Failure
 from postroom.extensions.flows.waiting import NOTIFIED
-from postroom.extensions.results.results import BEGUN, DONE, FAILED, Items, Results, Row, results_of
+from postroom.extensions.results.results import Items, Results, Row, results_of
+from postroom.extensions.results.states import StepState
 from postroom.printable import safe
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
@@ -84,9 +85,15 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
     for some in stored.items_by_state(flow.id):
         items.setdefault(some.step, []).append(some)
     # A wait that was ended by a notification is shown as that.
-    rows = [row for row in stored.latest_steps(flow.id, MOST_STEPS, BEGINNING) if row.source or row.state != DONE]
+    rows = [
+        row
+        for row in stored.latest_steps(flow.id, MOST_STEPS, BEGINNING)
+        if row.source or row.state != StepState.DONE
+    ]
     found = [
-        _parallel(stored, flow, row, items.pop(row.step, [])) if row.state == BEGUN and row.source else _step(row)
+        _parallel(stored, flow, row, items.pop(row.step, []))
+        if row.state == StepState.STARTED and row.source
+        else _step(row)
         for row in rows
     ]
     for name, its in items.items():
@@ -100,12 +107,12 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
 
 
 def _step(row: Row) -> Step:
-    if row.state == DONE:
+    if row.state == StepState.DONE:
         return Step(row.step, "done", row.at, result=_beginning(row))
-    if row.state == FAILED and row.source:
+    if row.state == StepState.FAILED and row.source:
         return _failed(Step(row.step, "failed", row.at), row)
     until = msgspec.json.decode(row.body, type=float)
-    if row.state == FAILED:
+    if row.state == StepState.FAILED:
         return Step(row.step, "failed", row.at, until=until, error="TimeoutError")
     return Step(row.step, "begun", row.at, until=until) if until > time.time() else Step(row.step, "done", until)
 
@@ -113,7 +120,7 @@ def _step(row: Row) -> Step:
 def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> Step:
     count = msgspec.json.decode(row.body)
     done = sum(each.number for each in items)
-    failed = next((each for each in items if each.state == FAILED), None)
+    failed = next((each for each in items if each.state == StepState.FAILED), None)
     latest = max((each.latest for each in items), default=row.at)
     step = Step(row.step, "begun", row.at, done, count if isinstance(count, int) else None)
     if done == count:

@@ -11,7 +11,8 @@ from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.extensions.flows.waiting import NOTIFIED, Waiting
 from postroom.extensions.results import results
-from postroom.extensions.results.results import DEAD, DONE, FAILED, RUNS, SLEEPS, WAITS, Results, Row, results_of
+from postroom.extensions.results.results import Results, Row, results_of
+from postroom.extensions.results.states import FlowState
 from postroom.printable import safe
 from postroom.queues import registry
 from postroom.queues.queue import STEPS_SUFFIX
@@ -19,13 +20,13 @@ from postroom.queues.queue import STEPS_SUFFIX
 from .formatting import first_line, moment
 
 State = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
-STATES: Final[dict[int, State]] = {
-    DEAD: "dead",
-    WAITS: "waiting",
-    RUNS: "running",
-    SLEEPS: "sleeping",
-    DONE: "done",
-    FAILED: "cancelled",
+STATES: Final[dict[FlowState, State]] = {
+    FlowState.DEAD: "dead",
+    FlowState.WAITING: "waiting",
+    FlowState.RUNNING: "running",
+    FlowState.SLEEPING: "sleeping",
+    FlowState.DONE: "done",
+    FlowState.CANCELLED: "cancelled",
 }
 """In the order in which lists have them."""
 NOT_ENDED: Final[Sequence[State]] = ("dead", "waiting", "running", "sleeping")
@@ -80,18 +81,18 @@ def latest(broker: Broker, queue: str, most: int) -> list[Flow]:
 
 
 def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
-    flow = Flow(queue, event, STATES[row.state], row.at)
-    if row.state == WAITS:
+    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
+    if row.state == FlowState.WAITING:
         missing = msgspec.json.decode(row.body, type=Waiting).step
         if missing.startswith(NOTIFIED):
             flow.notification = missing.removeprefix(NOTIFIED)
         else:
             flow.step = missing
-    elif row.state == RUNS:
+    elif row.state == FlowState.RUNNING:
         flow.step = "".join(last.step for last in stored.latest_steps(event, 1, 0))
-    elif row.state == SLEEPS:
+    elif row.state == FlowState.SLEEPING:
         flow.until = msgspec.json.decode(row.body, type=float)
-    elif row.state == DEAD:
+    elif row.state == FlowState.DEAD:
         flow.error = msgspec.json.decode(row.body, type=str)
     return flow
 

@@ -2,7 +2,8 @@
 
 from postroom.brokers.base import Broker
 from postroom.extensions.flows.cancelling import also_cancel
-from postroom.extensions.results.results import DEAD, SLEEPS, WAITS, results_beside
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import FlowState
 
 
 def cancel(broker: Broker, queue: str, event_id: str) -> bool | None:
@@ -16,7 +17,7 @@ def purge(broker: Broker, queue: str) -> int:
     """Deletes the ready and delayed events, and the flows that wait without one. Returns how many."""
     deleted = broker.purge(queue)
     stored = results_beside(broker, queue)
-    return deleted + (0 if stored is None else stored.forget_flows(WAITS, SLEEPS))
+    return deleted + (0 if stored is None else stored.forget_flows(FlowState.WAITING, FlowState.SLEEPING))
 
 
 def purge_dead(broker: Broker, queue: str) -> int:
@@ -24,5 +25,5 @@ def purge_dead(broker: Broker, queue: str) -> int:
     deleted = broker.purge_dead(queue)
     stored = results_beside(broker, queue)
     if stored is not None:
-        stored.forget_flows(DEAD)
+        stored.forget_flows(FlowState.DEAD)
     return deleted

@@ -1,6 +1,7 @@
 """What becomes of an event after its outcome, and what the publisher of a request is told."""
 
 import math
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -55,23 +56,46 @@ class Moment(Struct, frozen=True):
     chance: float
 
 
-class FailedAttempt(Struct):
-    """An event was not consumed. ``kind`` is one of:
+class FailureKind(StrEnum):
+    """Why an event was not consumed, and what follows::
 
-    - ``failed``: the worker raised an exception
-    - ``rubbish``: the payload cannot be decoded
-    - ``newer``: it was not begun, because it needs newer code: the payload's version is newer than ours, or the
-      worker raised ``NeedsNewerCode``
-    - ``retry``, ``bury``, ``drop``: the worker raised this signal. ``after`` is the retry's delay in seconds. A retry
-      counts as an attempt if it has ``max_attempts``
-    - ``cancelled``: somebody has cancelled it
-    - ``expired``: it was not started, because it is no longer worth doing
+        kind         cause                                counts as an attempt   the event is
+        FAILED       the worker raised an exception       yes                    retried with backoff, then buried
+        RETRY        the worker raised Retry              with max_attempts      retried after the given delay
+        BURY         the worker raised Bury               yes                    buried
+        UNDECODABLE  the payload cannot be decoded        no                     buried
+        NEWER        a newer payload, or NeedsNewerCode   no                     retried for a day, then buried
+        DROP         Drop, or a rule with drop=True       no                     acknowledged
+        CANCELLED    it was cancelled while it ran        no                     acknowledged
+        EXPIRED      its deadline passed before it ran    no                     acknowledged
+
+    A request is retried or buried only after RETRY or BURY. Otherwise it is acknowledged, and the error is its reply.
+    The capitalised value of a kind appears as the name of an error in replies and in ``StepFailed``.
+    """
+
+    FAILED = "failed"
+    RETRY = "retry"
+    BURY = "bury"
+    UNDECODABLE = "undecodable"
+    NEWER = "newer"
+    DROP = "drop"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
+
+    @property
+    def discards(self) -> bool:
+        """Whether the event is acknowledged without a result and without a dead letter."""
+        return self in (FailureKind.DROP, FailureKind.CANCELLED, FailureKind.EXPIRED)
+
+
+class FailedAttempt(Struct):
+    """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
 
     ``max_attempts`` and ``backoff``: those of the signal, or of the worker's rule for this exception, if it has one.
     ``checkpointed``: the attempt has stored progress, so earlier failures no longer count.
     """
 
-    kind: str
+    kind: FailureKind
     error: str
     traceback: str
     after: float
@@ -87,21 +111,21 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
     headers = message.headers
-    if kind in ("drop", "expired", "cancelled"):
+    if kind.discards:
         return Ack()
     if h.REPLY_TO in headers:
-        if kind not in ("retry", "bury"):
+        if kind not in (FailureKind.RETRY, FailureKind.BURY):
             return Ack()  # its error is the answer
-        if kind == "retry" and moment.now + after >= (h.moment(headers, h.DEADLINE) or math.inf):
+        if kind is FailureKind.RETRY and moment.now + after >= (h.moment(headers, h.DEADLINE) or math.inf):
             return Ack()
-    if kind == "retry" and failed.max_attempts is None:
+    if kind is FailureKind.RETRY and failed.max_attempts is None:
         return _again(message, _cleared(h.rescheduled(headers)), after, limits, moment)
-    if kind == "rubbish":
+    if kind is FailureKind.UNDECODABLE:
         return buried(headers, f"its payload does not fit the queue: {error}", "", moment)
-    if kind == "newer":
+    if kind is FailureKind.NEWER:
         return _until_newer_code(message, error, limits, moment)
     attempts = h.number(headers, h.ATTEMPTS) + 1
-    if kind == "bury":
+    if kind is FailureKind.BURY:
         return buried(h.rescheduled(headers, attempts=attempts), f"the worker buried it: {error}", traceback, moment)
     first = h.moment(headers, h.FIRST_FAILED) or moment.now
     fresh = h.rescheduled(headers, attempts=attempts, first_failed=first, last_error=error)
@@ -111,7 +135,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
         reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
         return buried(fresh, reason, traceback, moment)
     first_pause = limits.backoff if failed.backoff is None else failed.backoff
-    delay = after if kind == "retry" else backoff(attempts, first_pause, moment.chance)
+    delay = after if kind is FailureKind.RETRY else backoff(attempts, first_pause, moment.chance)
     return _again(message, fresh, delay, limits, moment)
 
 
@@ -199,15 +223,15 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
 # Requests
 
 
-def reply_to_failure(kind: str, error: str, verdict: Verdict) -> Reply | None:
+def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply | None:
     """The reply to a request that was not consumed. ``kind`` and ``error``: see ``FailedAttempt``. None if
     the request is tried again, or if nobody waits any more."""
-    if isinstance(verdict, Reschedule) or kind == "expired":
+    if isinstance(verdict, Reschedule) or kind is FailureKind.EXPIRED:
         return None
-    if kind == "failed":
+    if kind is FailureKind.FAILED:
         name, _, text = error.partition(": ")
         return of_error(name, text)
-    if kind in ("rubbish", "newer"):
+    if kind in (FailureKind.UNDECODABLE, FailureKind.NEWER):
         return of_error("BadBody", error)
     return of_error(kind.capitalize(), error)
 

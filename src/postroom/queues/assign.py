@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from enum import StrEnum
 from typing import Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
@@ -20,6 +21,15 @@ from .worker import BatchWorker, Worker
 W = TypeVar("W", bound=Callable[..., Any])
 
 TIMEOUT = 300.0
+
+
+class WorkerKind(StrEnum):
+    """What a queue is assigned to: a ``Worker``, a ``BatchWorker``, a plain function or an async one."""
+
+    WORKER = "worker"
+    BATCH = "batch"
+    FUNCTION = "function"
+    ASYNC = "async"
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -47,7 +57,7 @@ class Assignment(Struct, frozen=True):
 
     queue: Queue[Any]
     target: Any
-    kind: str  # "worker", "batch", "function" or "async"
+    kind: WorkerKind
     options: Options
     retry_rules: Mapping[type[Exception], RetryRule]
     place: Place
@@ -150,12 +160,12 @@ def _assignment(
     _check(queue.name, kind, given)
     rules = {} if given.retry_rules is None else given.retry_rules
     check_rules(queue.name, rules)
-    if queue.order is not None and kind == "batch":
+    if queue.order is not None and kind == WorkerKind.BATCH:
         raise DeclarationError(
             f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
             "use a Worker, or a function"
         )
-    if queue.throttle is not None and kind == "batch":
+    if queue.throttle is not None and kind == WorkerKind.BATCH:
         raise DeclarationError(
             f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, or a "
             "function"
@@ -201,16 +211,16 @@ def _add(assignment: Assignment) -> None:
     assigned[name] = assignment
 
 
-def _kind(target: Any) -> str:
+def _kind(target: Any) -> WorkerKind:
     if inspect.isclass(target) and issubclass(target, Worker | BatchWorker):
         _check_class(target)
-        return "worker" if issubclass(target, Worker) else "batch"
+        return WorkerKind.WORKER if issubclass(target, Worker) else WorkerKind.BATCH
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise DeclarationError(f"{target.__qualname__} is a generator: called, it would run nothing; drop its yield")
     if inspect.iscoroutinefunction(target):
-        return "async"
+        return WorkerKind.ASYNC
     if inspect.isfunction(target):
-        return "function"
+        return WorkerKind.FUNCTION
     raise DeclarationError(
         f"{target!r} cannot be assigned a queue: it must be a Worker or BatchWorker subclass, or a function"
     )
@@ -253,7 +263,7 @@ def _check_arguments(called: Any, *event: None) -> None:
         ) from None
 
 
-def _queue_for(queue: Queue[Any] | str, target: Any, kind: str) -> Queue[Any]:
+def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[Any]:
     """The declared queue; a name alone declares it. Its payload type and the worker's must agree."""
     wanted = _payload_type(target, kind)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
@@ -271,9 +281,9 @@ def _queue_for(queue: Queue[Any] | str, target: Any, kind: str) -> Queue[Any]:
     return known
 
 
-def _payload_type(target: Any, kind: str) -> Any:
+def _payload_type(target: Any, kind: WorkerKind) -> Any:
     """What the worker's annotations say it consumes; Any where they say nothing."""
-    if kind in ("function", "async"):
+    if kind in (WorkerKind.FUNCTION, WorkerKind.ASYNC):
         _check_arguments(target, None)
         first = next(iter(inspect.signature(target).parameters), "")
         try:
@@ -291,7 +301,7 @@ def _payload_type(target: Any, kind: str) -> Any:
     return Any
 
 
-def _check(name: str, kind: str, options: Options) -> None:
+def _check(name: str, kind: WorkerKind, options: Options) -> None:
     for option, value, kinds in (
         ("concurrency", options.concurrency, int),
         ("processes", options.processes, int),
@@ -309,7 +319,7 @@ def _check(name: str, kind: str, options: Options) -> None:
     expect(name, "keep_results", options.keep_results, int | float | None, "seconds, such as 86400, or None")
     if options.keep_results is not None and not options.keep_results > 0:
         raise DeclarationError(f"queue {name!r}: keep_results is {options.keep_results} s; give more than 0, or None")
-    if kind == "batch" and options.keep_results is not None:
+    if kind == WorkerKind.BATCH and options.keep_results is not None:
         raise DeclarationError(f"queue {name!r}: a batch worker returns nothing for keep_results; use a Worker")
     if options.timeout is not None and not options.timeout > 0:
         raise DeclarationError(f"queue {name!r}: timeout is {options.timeout} s; give more than 0, or None")
@@ -323,11 +333,11 @@ def _check(name: str, kind: str, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
     if options.batch_size > 10_000 or options.concurrency > 1000 or options.processes > 256:
         raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
-    if kind == "batch" and options.concurrency > 1:
+    if kind == WorkerKind.BATCH and options.concurrency > 1:
         raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
-    if kind == "batch" and options.prefetch is not None and options.prefetch < options.batch_size:
+    if kind == WorkerKind.BATCH and options.prefetch is not None and options.prefetch < options.batch_size:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
-    if kind == "async" and options.once:
+    if kind == WorkerKind.ASYNC and options.once:
         raise DeclarationError(
             f"queue {name!r}: an async function cannot be once=True, as Django has no async transactions; "
             "use a plain function"

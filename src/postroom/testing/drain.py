@@ -18,9 +18,9 @@ from postroom.executor.executor import declaration_of
 from postroom.executor.failure import Undecodable
 from postroom.executor.protocol import Failed, QueueDeclaration
 from postroom.executor.runner import QueueRunner
-from postroom.policy.verdict import Moment
+from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
-from postroom.queues.assign import Assignment
+from postroom.queues.assign import Assignment, WorkerKind
 from postroom.queues.queue import Throttle
 
 from .application import django_is_used
@@ -78,10 +78,12 @@ class Drain(InlineConsumer):
     def runner_for(self, queue: str) -> QueueRunner:
         """In Django an async worker runs as a plain one, because its queries must use the test's transaction."""
         assignment = registry.assignments()[queue]
-        if assignment.kind == "async" and django_is_used():
+        if assignment.kind == WorkerKind.ASYNC and django_is_used():
             from asgiref.sync import async_to_sync
 
-            assignment = structs.replace(assignment, kind="function", target=async_to_sync(assignment.target))
+            assignment = structs.replace(
+                assignment, kind=WorkerKind.FUNCTION, target=async_to_sync(assignment.target)
+            )
         # The caller of a request waits in real time, however far the test's clock is set forward.
         return QueueRunner(assignment, None if self._only is None else time.time)
 
@@ -97,7 +99,11 @@ class Drain(InlineConsumer):
         for (event, *_), outcome, error in self.outcomes:
             if isinstance(error, KeyboardInterrupt):
                 self._fail(error)
-            elif isinstance(outcome, Failed) and outcome.kind in ("failed", "rubbish", "newer") and self._raises:
+            elif (
+                isinstance(outcome, Failed)
+                and outcome.kind in (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
+                and self._raises
+            ):
                 if error is None or isinstance(error, Undecodable):
                     name = f"{queue.name} {event.delivery.message.id}"
                     error = NotConsumed(f"{name}: {outcome.error}\n{outcome.traceback}")
@@ -112,9 +118,9 @@ class Drain(InlineConsumer):
         for events, outcome, _ in outcomes:
             if not isinstance(outcome, Failed):
                 self.count_done(events)
-            elif outcome.kind == "retry":
+            elif outcome.kind is FailureKind.RETRY:
                 self.drained.retried += 1
-            elif outcome.kind in ("failed", "rubbish", "newer"):
+            elif outcome.kind in (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER):
                 self.drained.failed += 1
         super().settle(outcomes)
         if (existing := self.broker.queues()) != self._existing:

@@ -8,7 +8,8 @@ from tests.brokers.conformance.site import Site
 
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.extensions.results import results
-from postroom.extensions.results.results import DONE, RUNS, Results
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import FlowState, ResultState, StepState
 
 ADD = "INSERT INTO results VALUES ('', %s, %s, %s, 2, '', %s, 0, NULL)"
 ALL = "SELECT item, body FROM results WHERE event = %s AND step = %s ORDER BY item"
@@ -52,12 +53,12 @@ def test_a_wrong_statement_fails_alone(broker: Broker, queue: str) -> None:
 
 def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
     its = Results(table(broker), queue)
-    its.set_own("ended", DONE, "", b"1", kept=-1)
-    its.add("ended", "pay", 0, DONE, "", b"1")
-    its.set_own("alive", RUNS, "", b"1")
-    its.add("alive", "?paid", 1, DONE, "", b"1", kept=-1)
-    its.add("never begun", "?paid", 1, DONE, "", b"1", kept=-1)
-    its.add("never begun", "?paid", 2, DONE, "", b"1", kept=60)
+    its.set_own("ended", FlowState.DONE, "", b"1", kept=-1)
+    its.add("ended", "pay", 0, StepState.DONE, "", b"1")
+    its.set_own("alive", FlowState.RUNNING, "", b"1")
+    its.add("alive", "?paid", 1, StepState.DONE, "", b"1", kept=-1)
+    its.add("never begun", "?paid", 1, StepState.DONE, "", b"1", kept=-1)
+    its.add("never begun", "?paid", 2, StepState.DONE, "", b"1", kept=60)
     monkeypatch.setattr(results, "_cleaned", {})
     its.clean()
     assert [len(its.of(event)) for event in ("ended", "alive", "never begun")] == [0, 2, 1]
@@ -66,9 +67,9 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkey
 def test_a_burial_that_is_reported_late_keeps_a_newer_result(broker: Broker, queue: str) -> None:
     """The event was requeued and has finished before the process of ``on_buried`` got to it."""
     stored, died = Results(table(broker), queue), time.time() - 1
-    stored.set_own("requeued", DONE, "", b"7", 60)
+    stored.set_own("requeued", ResultState.DONE, "", b"7", 60)
     stored.set_buried("requeued", b'"why"', died, 60)
-    stored.set_own("published again", DONE, "", b"7", 60)
+    stored.set_own("published again", ResultState.DONE, "", b"7", 60)
     for event in ("published again", "dead"):
         stored.set_buried(event, b'"why"', time.time(), 60)
     assert [stored.one(event).body for event in ("requeued", "published again", "dead")] == [b"7", b'"why"', b'"why"']

@@ -6,7 +6,8 @@ from tests.postgres import Postgres
 from tests.waiting import PATIENCE
 
 from postroom.brokers.base import Broker
-from postroom.extensions.results.results import DONE, Results
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import StepState
 from postroom.policy.report import WorkerReport
 
 pytestmark = pytest.mark.postgres
@@ -31,7 +32,7 @@ def test_a_result_survives_a_crash_as_soon_as_it_is_stored(queue: str) -> None:
         site = PostgreSQL(server)
         results = Results(site.broker().results, queue)
         for number in range(20):
-            assert results.add("flow", "step", number, DONE, "", b"1")
+            assert results.add("flow", "step", number, StepState.DONE, "", b"1")
         site.kill_server()
         assert len(results.of("flow")) == 20
         site.close()

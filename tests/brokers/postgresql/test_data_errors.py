@@ -9,7 +9,8 @@ from tests.brokers.conformance.site import Site, ids, letters, message, messages
 from tests.waiting import eventually
 
 from postroom.brokers.base import Refused
-from postroom.extensions.results.results import DONE, Results
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import StepState
 
 pytestmark = pytest.mark.postgres
 
@@ -63,7 +64,7 @@ def test_a_result_that_is_refused_fails_alone(latin1: Site, queue: str) -> None:
     results = Results(latin1.broker().results, queue)
     steps = ["€" if number == 10 else f"step {number}" for number in range(20)]
     with ThreadPoolExecutor(len(steps)) as pool:
-        added = [pool.submit(results.add, "flow", step, 0, DONE, "", b"1") for step in steps]
+        added = [pool.submit(results.add, "flow", step, 0, StepState.DONE, "", b"1") for step in steps]
     with pytest.raises(Refused, match="cannot keep this text"):
         added.pop(10).result()
     assert all(each.result() for each in added)

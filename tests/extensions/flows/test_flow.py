@@ -29,7 +29,8 @@ from postroom import (
 from postroom.brokers.base import SweepAction
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.flows import cancelling
-from postroom.extensions.results.results import DONE, RUNS, results
+from postroom.extensions.results.results import results
+from postroom.extensions.results.states import FlowState
 from postroom.operate import dead
 from postroom.operate.purge import cancel, purge, purge_dead
 from postroom.runtime import runtime
@@ -602,7 +603,7 @@ def test_an_ended_flow_does_not_begin_again_if_its_event_has_come_twice(postroom
 
 def other_event_ends(flow_id: str) -> None:
     stored = results("shop")
-    stored.set_own(flow_id, DONE, "", b'"first"')
+    stored.set_own(flow_id, FlowState.DONE, "", b'"first"')
     stored.forget_steps(flow_id)
 
 
@@ -690,7 +691,7 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
         run.step(note, "pay")
 
     started = results("shop")
-    started.add("order-7", "", 0, RUNS, "@5.0", b"null")
+    started.add("order-7", "", 0, FlowState.RUNNING, "@5.0", b"null")
     queue_json_publish("shop", 7, event_id="order-7")
     monkeypatch.setattr("postroom.extensions.flows.run.STALLED", 0.0)
     postroom.drain()

@@ -7,7 +7,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.extensions.results.patience import patient_results
-from postroom.extensions.results.results import ENDED, FAILED, KEPT, WAITS, Results
+from postroom.extensions.results.results import KEPT, Results
+from postroom.extensions.results.states import ENDED, FlowState
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
@@ -32,7 +33,7 @@ def cancellation_of(flow: str) -> Message:
 def cancel(stored: Results, flow: str) -> bool:
     """Ends a flow that waits. False if it does not."""
     row = stored.one(flow)
-    if row is None or not stored.change_own(flow, WAITS, FAILED, b"null", KEPT):
+    if row is None or not stored.change_own(flow, FlowState.WAITING, FlowState.CANCELLED, b"null", KEPT):
         return False
     stored.forget_steps(flow)
     headers = msgspec.json.decode(row.body, type=Waiting).event.headers
@@ -46,7 +47,7 @@ def also_cancel(stored: Results, flow: str, cancelled: bool | None) -> bool | No
     if stored.one(flow) is None:
         return cancelled
     if cancelled:
-        stored.set_own(flow, FAILED, "", b"null", KEPT)
+        stored.set_own(flow, FlowState.CANCELLED, "", b"null", KEPT)
         return True
     return cancel(stored, flow) or cancelled
 

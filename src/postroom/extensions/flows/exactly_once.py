@@ -5,7 +5,8 @@ from functools import cache
 from typing import Any
 
 from postroom.errors import DeclarationError, PostroomError
-from postroom.extensions.results.results import BEGUN, LONGEST, Results
+from postroom.extensions.results.results import LONGEST, Results
+from postroom.extensions.results.states import StepState
 from postroom.runtime.database import ApplicationDatabase, Inbox
 from postroom.runtime.runtime import current
 from postroom.wire.reply import encoded
@@ -28,7 +29,7 @@ def in_transaction(using: str | None, place: Place, call: str, act: Callable[[],
         # The inbox forgets after some days, and a flow may go on much later.
         if fresh and stored.one(place.flow, place.step, place.item) is None:
             # Who cancels the flow may not know this database.
-            stored.add(place.flow, place.step, place.item, BEGUN, call, encoded(act(), most), LONGEST)
+            stored.add(place.flow, place.step, place.item, StepState.STARTED, call, encoded(act(), most), LONGEST)
 
     inbox.recording([f"{place.flow} {place.step} {place.item}"], record)
     row = stored.one(place.flow, place.step, place.item)

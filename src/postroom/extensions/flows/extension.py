@@ -8,7 +8,8 @@ import msgspec
 
 from postroom.errors import BrokerError
 from postroom.extensions.results.patience import patient_results
-from postroom.extensions.results.results import DEAD, LONGEST, NOT_ENDED, RUNS, results
+from postroom.extensions.results.results import LONGEST, results
+from postroom.extensions.results.states import NOT_ENDED, FlowState
 from postroom.policy.verdict import FailedAttempt
 from postroom.publish.publish import send
 from postroom.queues import registry
@@ -27,9 +28,6 @@ from .place import place_in
 
 log = logging.getLogger("postroom")
 
-_WITHOUT_RESULT: Final = ("drop", "expired", "cancelled")
-"""The outcomes after which an event is gone, although it has neither a result nor a dead letter."""
-
 STORE_TIMEOUT: Final = 30.0
 
 
@@ -44,7 +42,7 @@ class Flows(Extension):
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Fails a step whose event is dropped, because its flow would otherwise wait for ever."""
-        if failed.kind in _WITHOUT_RESULT and h.STEP in message.headers:
+        if failed.kind.discards and h.STEP in message.headers:
             failure = Failure(failed.kind.capitalize(), failed.error)
             # Django allows no database access on the thread of an event loop.
             apart(lambda: steps.given_up(place_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
@@ -53,7 +51,9 @@ class Flows(Extension):
         """Marks a flow as dead, and fails a step that has become a dead letter. A child flow is both."""
         headers = message.headers
         reason = h.text(headers, h.REASON)
-        patient_results(queue).change_own(message.id, RUNS, DEAD, msgspec.json.encode(reason), LONGEST)
+        patient_results(queue).change_own(
+            message.id, FlowState.RUNNING, FlowState.DEAD, msgspec.json.encode(reason), LONGEST
+        )
         if h.STEP in headers:
             error, _, text = (h.text(headers, h.LAST_ERROR) or reason).partition(": ")
             steps.given_up(place_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))

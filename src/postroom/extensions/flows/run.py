@@ -12,19 +12,8 @@ from msgspec import structs
 
 from postroom.errors import DeclarationError, FlowChanged, StepFailed
 from postroom.extensions.results.patience import patiently
-from postroom.extensions.results.results import (
-    BEGUN,
-    DEAD,
-    DONE,
-    ENDED,
-    FAILED,
-    LONGEST,
-    RUNS,
-    SLEEPS,
-    WAITS,
-    Results,
-    Row,
-)
+from postroom.extensions.results.results import LONGEST, Results, Row
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.publish.publish import LONGEST_DELAY
 from postroom.queues.queue import Queue
 from postroom.queues.retry_rule import RetryRule, rule_for
@@ -212,7 +201,7 @@ class Run:
         step = self._named("sleep")
         until = self._end_of_pause(step, pause)
         if until > self._attempt.clock() + PRECISION:
-            self._set_own(SLEEPS, msgspec.json.encode(until))
+            self._set_own(FlowState.SLEEPING, msgspec.json.encode(until))
         self._pause(step, pause)
 
     @leaving
@@ -225,17 +214,17 @@ class Run:
         step, item = notification_step(name), self._notified[name] + 1
         pause = None if timeout is None else self._seconds(timeout)
         timed = self._rows.get((timer, 0))
-        in_time = timed is None or timed.state != FAILED
+        in_time = timed is None or timed.state != StepState.FAILED
         if in_time and (step, item) not in self._rows:
             if timed is None or pause is None or self._end_of_pause(timer, pause) > self._attempt.clock() + PRECISION:
                 self._wait(step, lambda: self._results.one(self.id, step, item) is not None, timer, pause)
-            self._remember(timer, FAILED, "", timed.body)
+            self._remember(timer, StepState.FAILED, "", timed.body)
             in_time = False
         if not in_time:  # what comes now is for the next wait
             raise TimeoutError(f"nobody has notified flow {self._queue.name!r} {self.id} of {name!r} in time")
         self._notified[name] += 1
-        if timed is not None and timed.state == BEGUN:
-            self._results.finish(self.id, timer, 0, DONE, "", b"null")
+        if timed is not None and timed.state == StepState.STARTED:
+            self._results.finish(self.id, timer, 0, StepState.DONE, "", b"null")
             if (its := broker()).sees_inside:  # otherwise the timer's event comes in vain
                 patiently(lambda: its.cancel(self._queue.name, self.id, running=False))
         return msgspec.json.decode(self._rows[step, item].body)
@@ -266,7 +255,7 @@ class Run:
             raise LeaveFunction(DeclarationError(f"step {step!r} of flow {self._queue.name!r}: {error}")) from error
         except FAILURES as error:
             self._failed(step, call, error)
-        self._remember(step, DONE, call, body)
+        self._remember(step, StepState.DONE, call, body)
         return decode(body)
 
     def _failed(self, step: str, call: str, error: BaseException) -> None:
@@ -276,7 +265,7 @@ class Run:
         if not is_last(error, self._queue, self._rules, attempt):
             raise LeaveFunction(error) from error
         failure = failure_of(error)
-        self._remember(step, FAILED, call, msgspec.json.encode(failure))
+        self._remember(step, StepState.FAILED, call, msgspec.json.encode(failure))
         raise structs.replace(failure, traceback="").exception(step) from error  # which has it
 
     # Steps in events of their own
@@ -313,15 +302,15 @@ class Run:
         if missing:
             if begun is None:
                 steps.publish(queue, [payloads[place.item - 1] for place in missing], missing)
-                self._remember(step, BEGUN, call, msgspec.json.encode(count))
+                self._remember(step, StepState.STARTED, call, msgspec.json.encode(count))
             self._wait(step, lambda: steps.complete(self._results, places[0]))
         rows = [self._rows[step, place.item] for place in places]
         if not return_exceptions:
             for row in rows:
-                if row.state == FAILED:
+                if row.state == StepState.FAILED:
                     raise _failure(row)
         return [
-            _failure(row) if row.state == FAILED else its.decode(row.body)
+            _failure(row) if row.state == StepState.FAILED else its.decode(row.body)
             for row, its in zip(rows, types, strict=True)
         ]
 
@@ -335,24 +324,24 @@ class Run:
         if own is None:
             if h.RUNNER in self._event.headers:
                 raise Drop("what this flow has done was deleted")
-            if not self._results.add(self.id, "", 0, RUNS, self._runner, b"null", LONGEST):
+            if not self._results.add(self.id, "", 0, FlowState.RUNNING, self._runner, b"null", LONGEST):
                 return self._begin()  # another event was faster, or the answer was lost
             return None
         if own.state in ENDED:
             forget(self._results, self._queue.name, self.id, self._using, transactions=True)
-            if own.state == FAILED:
+            if own.state == FlowState.CANCELLED:
                 raise Drop("the flow was cancelled")
             return own
-        if own.state == WAITS and own.source != self._runner:
+        if own.state == FlowState.WAITING and own.source != self._runner:
             # This event has come again, or too late: the flow needs it no more, and it may be acknowledged at any
             # time. If what the flow waits for is there, and who should have woken it has died, another one goes on.
             wake(self._results, self.id, again=True)
             raise LeaveFunction(None)
-        if own.state == RUNS and own.source != self._runner and h.RUNNER not in self._event.headers:
+        if own.state == FlowState.RUNNING and own.source != self._runner and h.RUNNER not in self._event.headers:
             self._take_over_if_stalled(own)
-        elif own.state != DEAD and own.source != self._runner:
+        elif own.state != FlowState.DEAD and own.source != self._runner:
             raise LeaveFunction(None)
-        if own.state != RUNS:
+        if own.state != FlowState.RUNNING:
             if not self._results.claim(self.id, self._runner):
                 return self._begin()
             self._load()  # again, for a result that came before the claim has woken nobody
@@ -364,7 +353,7 @@ class Run:
         latest = max(row.at for row in self._rows.values())
         if time.time() - latest < STALLED:
             raise LeaveFunction(Retry("another event runs this flow", after=LOOKS_AGAIN))
-        self._results.set_own(self.id, RUNS, self._runner, own.body)
+        self._results.set_own(self.id, FlowState.RUNNING, self._runner, own.body)
 
     def _load(self) -> None:
         rows = self._results.of(self.id)
@@ -393,7 +382,7 @@ class Run:
                 "query, belongs in a step. If the code has changed, give this step the old arguments, or declare the "
                 "new code as a flow of another name"
             )
-        if row.state == FAILED:
+        if row.state == StepState.FAILED:
             raise _failure(row)
         return row
 
@@ -409,12 +398,12 @@ class Run:
     def _refuse(self, why: str) -> None:
         raise LeaveFunction(FlowChanged(f"flow {self._queue.name!r} {self.id} cannot go on: {why}"))
 
-    def _remember(self, step: str, state: int, call: str, body: bytes) -> None:
+    def _remember(self, step: str, state: StepState, call: str, body: bytes) -> None:
         self._results.finish(self.id, step, 0, state, call, body)
         self._attempt.checkpointed = True
 
-    def _set_own(self, state: int, body: bytes) -> None:
-        source = "" if state == WAITS else self._runner
+    def _set_own(self, state: FlowState, body: bytes) -> None:
+        source = "" if state == FlowState.WAITING else self._runner
         if not self._results.set_mine(self.id, self._runner, state, source, body):
             own = self._results.one(self.id)
             if own is None or own.state in ENDED:
@@ -438,7 +427,7 @@ class Run:
         until = self._end_of_pause(step, seconds)
         if (step, 0) not in self._rows:
             self._refuse_renamed()
-            self._remember(step, BEGUN, "", msgspec.json.encode(until))
+            self._remember(step, StepState.STARTED, "", msgspec.json.encode(until))
         left = until - self._attempt.clock()
         if left > PRECISION:
             pause = str(timedelta(seconds=seconds)).removesuffix(", 0:00:00")
@@ -455,7 +444,7 @@ class Run:
         """Leaves the function until the results of this step are there, which ``resolved`` says, or the seconds are
         over. ``timer`` is the step that measures them."""
         event = Message(self.id, self._event.body, h.without_past(self._event.headers), self._event.published)
-        self._set_own(WAITS, msgspec.json.encode(Waiting(self._queue.name, event, step)))
+        self._set_own(FlowState.WAITING, msgspec.json.encode(Waiting(self._queue.name, event, step)))
         # It may have been resolved before anybody could see that this waits.
         if resolved():
             wake(self._results, self.id, again=False)
@@ -472,7 +461,7 @@ class Run:
             body = encoded(returned, self._queue.max_bytes)
         except WrongReply as error:
             raise DeclarationError(f"flow {self._queue.name!r}: {error}") from error
-        self._results.set_own(self.id, DONE, "", body, self._kept, unless_ended=True)
+        self._results.set_own(self.id, FlowState.DONE, "", body, self._kept, unless_ended=True)
         forget(self._results, self._queue.name, self.id, self._using, self._transactions)
         self._results.clean()
 

@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from postroom.errors import DeclarationError, PublishError
 from postroom.extensions.results.patience import patient_results, patiently
-from postroom.extensions.results.results import DONE, FAILED, Results
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import StepState
 from postroom.publish.publish import headers_of, message_of, publish_now
 from postroom.queues.queue import Queue
 from postroom.wire import headers as h
@@ -93,15 +94,15 @@ def returned(event: Message, value: Any, most: int) -> None:
     except WrongReply as error:  # to run it again would not help
         given_up(place, Failure("WrongReply", str(error)))
     else:
-        _store(place, DONE, body)
+        _store(place, StepState.DONE, body)
 
 
 def given_up(place: Place, failure: Failure) -> None:
     """A step will not succeed."""
-    _store(place, FAILED, msgspec.json.encode(failure))
+    _store(place, StepState.FAILED, msgspec.json.encode(failure))
 
 
-def _store(place: Place, state: int, body: bytes) -> None:
+def _store(place: Place, state: StepState, body: bytes) -> None:
     stored = patient_results(place.queue)
     new = stored.finish(place.flow, place.step, place.item, state, "", body)
     if complete(stored, place):

@@ -7,7 +7,8 @@ from msgspec import Struct
 
 from postroom.errors import PostroomError
 from postroom.extensions.results.patience import patient_results, patiently
-from postroom.extensions.results.results import DONE, ENDED, WAITS, Results
+from postroom.extensions.results.results import Results
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.publish.publish import publish_now
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
@@ -44,7 +45,7 @@ def wake(stored: Results, flow: str, again: bool) -> None:
     runner = new_id()
     woken = stored.wake(flow, runner)
     row = stored.one(flow) if woken or again else None
-    if row is None or row.state != WAITS:
+    if row is None or row.state != FlowState.WAITING:
         return
     waiting = msgspec.json.decode(row.body, type=Waiting)
     event = waiting.event
@@ -61,7 +62,7 @@ def store_notification(queue: str, event: Message, notification: Notification) -
     body = msgspec.json.encode(notification.value)
     while True:
         last, again = stored.last_item(flow, step, event.id)
-        if again or stored.add(flow, step, last + 1, DONE, event.id, body, KEPT_EARLY):
+        if again or stored.add(flow, step, last + 1, StepState.DONE, event.id, body, KEPT_EARLY):
             break  # otherwise another notification has this place
     wake(stored, flow, again)
 

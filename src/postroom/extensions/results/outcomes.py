@@ -17,7 +17,8 @@ from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
 
 from .patience import patient_results
-from .results import DONE, Row, results, results_beside
+from .results import Row, results, results_beside
+from .states import ResultState
 
 
 def kept_for(queue: str) -> bool:
@@ -80,5 +81,5 @@ def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
     except WrongReply as error:
         raise Bury(f"its result cannot be kept: {error}") from error
     stored = patient_results(queue)
-    stored.set_own(event_id, DONE, "", body, seconds)
+    stored.set_own(event_id, ResultState.DONE, "", body, seconds)
     stored.clean()

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from enum import IntEnum
 from typing import Any, Final
 
 from msgspec import Struct, structs
@@ -10,26 +11,7 @@ from postroom.brokers.base import Broker, ResultsTable
 from postroom.errors import Unsupported
 from postroom.runtime.runtime import broker, current
 
-# States of a flow
-WAITS: Final = 0
-"""It has no event until its steps are done, or a notification comes. ``body`` has the event to publish then."""
-RUNS: Final = 1
-"""It has an event, which is ready or in hand, or was retried."""
-SLEEPS: Final = 5
-"""It has an event, which is delayed until a pause is over. ``body``: when that is, in seconds since the epoch."""
-DEAD: Final = 6
-"""Its event is a dead letter. ``body`` says why."""
-
-# States of a flow, of any other event, and of a step
-DONE: Final = 2
-"""``body`` is what the worker returned."""
-FAILED: Final = 3
-"""It was given up, or cancelled. ``body`` says why."""
-BEGUN: Final = 4
-"""Only of a step. It is a pause, or takes several events; or it ran in a transaction, which has stored its result."""
-
-ENDED: Final = (DONE, FAILED)
-NOT_ENDED: Final = (WAITS, RUNS, SLEEPS, DEAD)
+from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 
 KEPT: Final = 7 * 86400.0
 """Seconds for which the outcome of a flow is remembered."""
@@ -39,6 +21,8 @@ LONGEST: Final = 400 * 86400.0
 CLEANED_EVERY: Final = 60.0
 TOGETHER: Final = 500
 
+_ENDED: Final = tuple(map(int, ENDED))
+_NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 _COLUMNS: Final = "step, item, state, source, body, at"
 _EVENT: Final = "queue = %s AND event = %s"
 _OWN: Final = f"{_EVENT} AND step = ''"
@@ -50,10 +34,11 @@ _FIRST: Final = "SELECT event FROM results WHERE queue = %s AND event > %s ORDER
 _WITH_END: Final = f"SELECT expires, {_COLUMNS} FROM results WHERE {_EVENT} ORDER BY step, item"  # noqa: S608
 _ADD_IF_ALIVE: Final = f"""
 INSERT INTO results (queue, event, {_COLUMNS}) SELECT %s, %s, %s, %s, %s, %s, %s, %s
-WHERE EXISTS (SELECT 1 FROM results WHERE {_OWN} AND state NOT IN {ENDED}) ON CONFLICT DO NOTHING
+WHERE EXISTS (SELECT 1 FROM results WHERE {_OWN} AND state NOT IN {_ENDED}) ON CONFLICT DO NOTHING
 """  # noqa: S608
 _FINISH: Final = f"""
-UPDATE results SET state = %s, body = %s, at = %s WHERE {_EVENT} AND step = %s AND item = %s AND state = {BEGUN}
+UPDATE results SET state = %s, body = %s, at = %s
+WHERE {_EVENT} AND step = %s AND item = %s AND state = {StepState.STARTED:d}
 """  # noqa: S608
 _ALL: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} ORDER BY step, item"  # noqa: S608
 _ONE: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step = %s AND item = %s"  # noqa: S608
@@ -63,28 +48,28 @@ SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHER
 """  # noqa: S608
 _COUNT_ITEMS: Final = f"SELECT COUNT(*) FROM results WHERE {_EVENT} AND step = %s AND item > 0"  # noqa: S608
 _LATEST: Final = f"""
-SELECT step, item, state, source, CASE WHEN state = {DONE} THEN substr(body, 1, %s) ELSE body END, at
+SELECT step, item, state, source, CASE WHEN state = {StepState.DONE:d} THEN substr(body, 1, %s) ELSE body END, at
 FROM results WHERE {_EVENT} AND step <> '' AND item = 0 ORDER BY at DESC LIMIT %s
 """  # noqa: S608
 _ITEMS_BY_STATE: Final = f"""
 SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND item > 0 GROUP BY step, state
 """  # noqa: S608
 _FORGET_FAILURE: Final = f"""
-DELETE FROM results WHERE {_EVENT} AND step = %s AND (state = {FAILED} OR item = 0)
+DELETE FROM results WHERE {_EVENT} AND step = %s AND (state = {StepState.FAILED:d} OR item = 0)
 """  # noqa: S608
 _SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
 """  # noqa: S608
-_SET_UNLESS_ENDED: Final = f"{_SET_OWN} AND state NOT IN {ENDED}"
+_SET_UNLESS_ENDED: Final = f"{_SET_OWN} AND state NOT IN {_ENDED}"
 _SET_IF_OLDER: Final = f"{_SET_OWN} AND at <= %s"
 _CHANGE_OWN: Final = f"{_SET_OWN} AND state = %s"
 # If the answer is lost, these are asked again: then what they have done must be found.
 _SET_MINE: Final = f"{_SET_UNLESS_ENDED} AND (source = %s OR (state = %s AND body = %s))"
 _CLAIM: Final = f"""
-UPDATE results SET state = {RUNS}, source = %s, at = %s
-WHERE {_OWN} AND state NOT IN {ENDED} AND (source = %s OR state = {DEAD})
+UPDATE results SET state = {FlowState.RUNNING:d}, source = %s, at = %s
+WHERE {_OWN} AND state NOT IN {_ENDED} AND (source = %s OR state = {FlowState.DEAD:d})
 """  # noqa: S608
-_WAKE: Final = f"UPDATE results SET source = %s WHERE {_OWN} AND state = {WAITS} AND source IN ('', %s)"  # noqa: S608
+_WAKE: Final = f"UPDATE results SET source = %s WHERE {_OWN} AND state = {FlowState.WAITING:d} AND source IN ('', %s)"  # noqa: S608
 _FLOWS: Final = f"""
 SELECT event, {_COLUMNS} FROM results WHERE queue = %s AND step = '' AND state = %s ORDER BY at LIMIT %s
 """  # noqa: S608
@@ -92,7 +77,7 @@ _COUNTS: Final = """
 SELECT queue, state, COUNT(*) FROM results WHERE step = '' AND queue IN ({}) AND state IN ({}) GROUP BY queue, state
 """
 _BEGINNING: Final = f"""
-SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {NOT_ENDED} AND substr(event, 1, %s) = %s
+SELECT event FROM results WHERE queue = %s AND step = '' AND state IN {_NOT_ENDED} AND substr(event, 1, %s) = %s
 LIMIT %s
 """  # noqa: S608
 # MySQL does not delete from a table that it selects from, unless another SELECT is around that.
@@ -163,14 +148,14 @@ class Results:
         return _row(found[0]) if found else None
 
     def add(
-        self, event: str, step: str, item: int, state: int, source: str, body: bytes, kept: float | None = None
+        self, event: str, step: str, item: int, state: IntEnum, source: str, body: bytes, kept: float | None = None
     ) -> bool:
         """Adds a row. False if it is there already. ``kept``: seconds until it may be deleted."""
         now = time.time()
         expires = None if kept is None else now + kept
         return bool(self._change(_ADD, self._queue, event, expires, step, item, state, source, body, now))
 
-    def finish(self, event: str, step: str, item: int, state: int, source: str, body: bytes) -> bool:
+    def finish(self, event: str, step: str, item: int, state: StepState, source: str, body: bytes) -> bool:
         """Adds the result of a step. False if it is there already, or if the flow has ended meanwhile: another event
         may have run it on, or somebody has cancelled it."""
         key = self._queue, event
@@ -210,7 +195,13 @@ class Results:
     # The event's own row
 
     def set_own(
-        self, event: str, state: int, source: str, body: bytes, kept: float = LONGEST, unless_ended: bool = False
+        self,
+        event: str,
+        state: FlowState | ResultState,
+        source: str,
+        body: bytes,
+        kept: float = LONGEST,
+        unless_ended: bool = False,
     ) -> None:
         """Writes it. ``kept``: seconds until everything about the event may be deleted. ``unless_ended``: not if the
         flow has ended: its event may have come twice, and the other was faster."""
@@ -220,15 +211,15 @@ class Results:
 
     def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
-        if not self._write_own(_SET_IF_OLDER, event, FAILED, "", reason, kept, died):
-            self.add(event, "", 0, FAILED, "", reason, kept)
+        if not self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died):
+            self.add(event, "", 0, ResultState.BURIED, "", reason, kept)
 
-    def set_mine(self, event: str, runner: str, state: int, source: str, body: bytes) -> bool:
+    def set_mine(self, event: str, runner: str, state: FlowState, source: str, body: bytes) -> bool:
         """As ``set_own``, for the event that runs the flow. False if that is another one by now, or if the flow has
         ended."""
         return self._write_own(_SET_MINE, event, state, source, body, LONGEST, runner, state, body)
 
-    def change_own(self, event: str, before: int, after: int, body: bytes, kept: float) -> bool:
+    def change_own(self, event: str, before: FlowState, after: FlowState, body: bytes, kept: float) -> bool:
         """Changes the state. False if it was not ``before``."""
         return self._write_own(_CHANGE_OWN, event, after, "", body, kept, before)
 
@@ -253,7 +244,7 @@ class Results:
         """Whether anything is remembered of an event in this queue."""
         return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
-    def flows(self, state: int, most: int) -> list[tuple[str, Row]]:
+    def flows(self, state: FlowState, most: int) -> list[tuple[str, Row]]:
         """The flows that are in this state, by the ids of their events. Those that are longest in it come first."""
         found = self._rows(_FLOWS, self._queue, state, most)
         return [(str(event), _row(columns)) for event, *columns in found]
@@ -279,12 +270,12 @@ class Results:
             marks = ", ".join(["%s"] * len(some))
             self._change(f"DELETE FROM results WHERE queue = %s AND event IN ({marks})", self._queue, *some)  # noqa: S608
 
-    def forget_flows(self, *states: int) -> int:
+    def forget_flows(self, *states: FlowState) -> int:
         """Deletes all rows of the flows in these states. Returns how many of them had no event."""
-        found = counts(self.table, [self._queue], [WAITS]) if WAITS in states else {}
+        found = counts(self.table, [self._queue], [FlowState.WAITING]) if FlowState.WAITING in states else {}
         for state in states:
             self._change(_FORGET_FLOWS, self._queue, self._queue, state)
-        return found.get(self._queue, {}).get(WAITS, 0)
+        return found.get(self._queue, {}).get(FlowState.WAITING, 0)
 
     def clean(self) -> None:
         """Deletes, once a minute, what has been kept long enough, in all queues."""
@@ -295,21 +286,26 @@ class Results:
             self._change(_CLEAN_STEPS, time.time(), time.time())
 
     def _rows(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        return list(self.table(statement, values, False))
+        return list(self.table(statement, _plain(values), False))
 
     def _change(self, statement: str, *values: object) -> int:
-        return int(self.table(statement, values, True))
+        return int(self.table(statement, _plain(values), True))
 
 
-def counts(table: ResultsTable, queues: Sequence[str], states: Sequence[int]) -> dict[str, dict[int, int]]:
+def counts(table: ResultsTable, queues: Sequence[str], states: Sequence[FlowState]) -> dict[str, dict[int, int]]:
     """How many flows of these queues are in each of these states."""
     found: dict[str, dict[int, int]] = {}
     for first in range(0, len(queues), TOGETHER):
         some = queues[first : first + TOGETHER]
         marks = (", ".join(["%s"] * len(each)) for each in (some, states))
-        for queue, state, number in table(_COUNTS.format(*marks), (*some, *states), False):
+        for queue, state, number in table(_COUNTS.format(*marks), _plain((*some, *states)), False):
             found.setdefault(str(queue), {})[int(state)] = int(number)
     return found
+
+
+def _plain(values: Sequence[object]) -> tuple[object, ...]:
+    """Replaces states by plain integers, because some drivers send an enum by its name."""
+    return tuple(int(value) if isinstance(value, IntEnum) else value for value in values)
 
 
 def _row(columns: Sequence[object]) -> Row:

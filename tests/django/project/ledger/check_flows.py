@@ -14,7 +14,8 @@ from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
 from postroom.extensions.flows.waiting import Notification
-from postroom.extensions.results.results import BEGUN, DONE, SLEEPS, results
+from postroom.extensions.results.results import results
+from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate import flows
 from postroom.operate.flow_details import look
 from postroom.runtime import runtime
@@ -111,10 +112,10 @@ def test_a_notification_is_part_of_the_transaction(postroom: Room) -> None:
 
 def test_flows_are_listed_from_this_database() -> None:
     its = results("orders")
-    its.set_own("order-1", SLEEPS, "", b"5e9")
-    its.add("order-1", "pay", 0, DONE, "ledger:pay 1", b'"paid"')
-    its.add("order-1", "pack", 0, BEGUN, "ledger:pack 1", b"3")
-    its.add("order-1", "pack", 2, DONE, "", b"1")
+    its.set_own("order-1", FlowState.SLEEPING, "", b"5e9")
+    its.add("order-1", "pay", 0, StepState.DONE, "ledger:pay 1", b'"paid"')
+    its.add("order-1", "pack", 0, StepState.STARTED, "ledger:pack 1", b"3")
+    its.add("order-1", "pack", 2, StepState.DONE, "", b"1")
     assert flows.counts(broker(), ["orders"]) == {"orders": {"sleeping": 1}}
     (flow,) = flows.latest(broker(), "orders", 10)
     assert flow == flows.find(broker(), "orders", "order")
