@@ -5,6 +5,7 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from msgspec import structs
@@ -39,8 +40,6 @@ from .requests import Requests
 from .sender import Sender
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from postroom.brokers.finding import Finding
 
     from .management import Management
@@ -102,7 +101,7 @@ class RabbitMQBroker(Broker):
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
         self._publisher.publish(queue, messages, delay, timeout)
 
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         """When the connection is lost, ``reply`` gets NoReply."""
         self._requests.request(queue, message, timeout, reply)
 

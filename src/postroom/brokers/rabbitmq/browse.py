@@ -49,6 +49,7 @@ class Browser:
         self._arrived: list[Delivered] = []
         self._news = asyncio.Event()
         self._end: ChannelClosed | None = None
+        channel.on_messages, channel.on_closed = self._on_messages, self._on_closed
 
     @classmethod
     async def on(
@@ -57,7 +58,6 @@ class Browser:
         """``start``: where in a stream. With ``no_ack`` all is acknowledged already. Raises BrokerError."""
         channel = await connection.channel()
         browser = cls(channel)
-        channel.on_messages, channel.on_closed = browser._on_messages, browser._on_closed
         await channel.call("basic_qos", prefetch_count=held)
         arguments = {} if start is None else {OFFSET: start}
         await channel.call("basic_consume", queue=queue, consumer_tag="browse", no_ack=no_ack, arguments=arguments)

@@ -70,6 +70,7 @@ class ConfirmChannel:
         self._lowest = 1  # no tag below it is open
         self._open: dict[int, Outgoing] = {}
         self._method: tuple[str, str, bytes] = ("", "", b"")  # the latest exchange, key and frame for them
+        channel.on_confirm, channel.on_return, channel.on_closed = self.resolve, self._on_return, self._on_closed
 
     @classmethod
     async def on(
@@ -77,10 +78,7 @@ class ConfirmChannel:
     ) -> "ConfirmChannel":
         """A new channel of ``connection``. Raises BrokerError."""
         confirms = cls(await connection.channel(), lock or new_lock(), settled)
-        channel = confirms.channel
-        await channel.call("confirm_select")
-        channel.on_confirm, channel.on_return = confirms.resolve, confirms._on_return
-        channel.on_closed = confirms._on_closed
+        await confirms.channel.call("confirm_select")
         return confirms
 
     @property

@@ -14,12 +14,10 @@ its queue exists again: see ``unroutable``.
 """
 
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from postroom.errors import BrokerError, Unsupported
+from postroom.errors import Unsupported
 
 from .amqp.connection import Connection, NotPermitted
 from .declaring import QUORUM, Thing, exchange, make, probably_exists, queue
@@ -89,16 +87,6 @@ async def declare_ladder(connection: Connection) -> None:
         above = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < RUNGS else []
         things += [exchange(name, "topic", above), queue(name, arguments, [(name, _digit(level, 1))])]
     await make(connection, things, needed=things[-2:-1])
-
-
-async def free(connection: Connection, connect: Callable[[str], Awaitable[Connection]]) -> None:
-    """If an older version has used the delay queues, frees them from events whose queue is gone. ``connect``: makes a
-    connection with this role, for the minutes that it takes."""
-    with suppress(BrokerError):
-        if not await is_free(connection):
-            from .unroutable import free_stuck  # needed once for each virtual host
-
-            await free_stuck(connect)
 
 
 async def is_free(connection: Connection) -> bool:

@@ -2,15 +2,14 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from postroom.brokers import exit_hooks
 from postroom.threads import Lock, new_lock, serve
 
-if TYPE_CHECKING:
-    from .sender import Sender
+from .sender import Sender
 
 EXIT_TIMEOUT: Final = 1.0
 
@@ -19,9 +18,9 @@ class IOThread:
     """Runs the ``sender`` that ``make`` returns for its loop, until ``stop``. Raises RuntimeError if Python starts no
     more threads."""
 
-    sender: "Sender"
+    sender: Sender
 
-    def __init__(self, name: str, make: "Callable[[asyncio.AbstractEventLoop], Sender]") -> None:
+    def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
         self._make = make
         self._process = os.getpid()
         self._life = new_lock()  # taken as long as the thread runs
@@ -68,30 +67,6 @@ class IOThread:
             await self._task
         finally:
             await self.sender.close()
-
-
-class Background:
-    """Keeps its tasks until they are done. An exception in one is a bug, and goes to the loop's exception handler."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs it until it ends, or until ``cancel``."""
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
-
-    def cancel(self) -> None:
-        """Cancels all tasks."""
-        for task in list(self._tasks):
-            task.cancel()
-
-    def _ended(self, task: "asyncio.Task[None]") -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            task.result()
 
 
 _running: set[IOThread] = set()

@@ -3,78 +3,20 @@
 ``sender`` does the work, on the one connection that all threads of the process share.
 """
 
+import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
-
-from msgspec import Struct
 
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsupported
-from postroom.threads import Gate, ServiceThread, gate
+from postroom.threads import ServiceThread, gate
 from postroom.wire.headers import KEY, LIMIT_KEY, urgent
 from postroom.wire.message import MOST_BODY, Message
 
 from . import delays, messages, topology
-from .confirms import ConfirmChannel, Outgoing
 from .io_thread import EXIT_TIMEOUT, IOThread
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from .sender import Sender
-
-UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
-BLOCKED = "it is low on memory or disk and has stopped all publishers"
-
-
-class Item(Outgoing, eq=False, kw_only=True):
-    """A message of a call. ``state`` is one of the constants above; ``why`` explains FAILED and UNKNOWN;
-    ``channel`` is what it was written to; ``again``: it is tried for the second time."""
-
-    call: "Call"
-    state: int = UNSENT
-    why: str = ""
-    again: bool = False
-    channel: ConfirmChannel | None = None
-
-
-class Call(Struct, eq=False):
-    """Messages that one thread publishes to a queue, and waits for until all are settled or it gives up. ``sender``
-    has taken them; ``why`` says what delays them."""
-
-    queue: str
-    delayed: bool
-    keys: bool  # some of them have one, and go to shards
-    deadline: float
-    left: int  # to be settled
-    settled: Gate  # opens when all are
-    items: list[Item] = []
-    urgent: set[str] = set()  # the places whose urgent events are among them
-    sender: "Sender | None" = None
-    given_up: bool = False  # nothing of it is written from now on
-    why: str = ""
-
-    def settle(self, item: Item, state: int, why: str) -> None:
-        """CONFIRMED, FAILED and UNKNOWN are final."""
-        item.state, item.why = state, why
-        self.left -= 1
-        if self.left == 0:
-            self.settled.open()
-
-
-class Part(Struct, eq=False):
-    """Items of one call that wait together, in order."""
-
-    call: Call
-    items: list[Item]
-
-    def fail(self, why: str) -> None:
-        """As ``Call.settle``."""
-        for item in self.items:
-            self.call.settle(item, FAILED, why)
-
+from .sender import BLOCKED, CONFIRMED, FAILED, SENT, UNKNOWN, UNSENT, Call, Item, Part, Sender
 
 Unpublished = tuple[str, int, str]
 """A message that is not confirmed: its id, its state, and the reason."""
@@ -84,7 +26,7 @@ class Publisher:
     """Nothing is opened before the first publish. ``make`` returns the sender for a loop, once in each process and
     again after ``close``."""
 
-    def __init__(self, name: str, make: "Callable[[asyncio.AbstractEventLoop], Sender]") -> None:
+    def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
         self._name = name
         self._make = make
         self._io: IOThread | None = None  # only for the service thread, which no exception from outside interrupts

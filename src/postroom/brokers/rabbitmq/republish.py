@@ -5,7 +5,8 @@ of their own, and acknowledgements go on.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from postroom.brokers.base import Delivery, Refused
 from postroom.errors import BrokerError, SettingsError
@@ -16,10 +17,7 @@ from . import delays, topology
 from .amqp.connection import Channel, ChannelClosed, Connection
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import log, pauses
-from .publisher import BLOCKED
-
-if TYPE_CHECKING:
-    from .session import RabbitMQSession
+from .sender import BLOCKED
 
 REFUSALS: Final = 3  # in a row, after which a queue counts as full; a change of its leader causes some too
 
@@ -27,8 +25,9 @@ REFUSALS: Final = 3  # in a row, after which a queue counts as full; a change of
 class Republisher:
     """Connects when it is first used, and again when it must."""
 
-    def __init__(self, session: "RabbitMQSession") -> None:
-        self._session = session
+    def __init__(self, connect: Callable[[], Awaitable[Connection]], warn_once: Callable[[str], None]) -> None:
+        self._connect = connect
+        self._warn_once = warn_once
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
         self._channels: dict[str, ConfirmChannel] = {}  # of queues that are declared
@@ -65,7 +64,7 @@ class Republisher:
                     self._refusals[first] = self._refusals.get(first, 0) + 1
                     if self._refusals[first] >= REFUSALS:
                         raise
-                self._session.warn_once(f"an event of {delivery.queue!r} cannot be put back: {error}")
+                self._warn_once(f"an event of {delivery.queue!r} cannot be put back: {error}")
                 await asyncio.wait([subscription.void], timeout=next(waits))
             else:
                 self._refusals.pop(first, None)
@@ -100,7 +99,7 @@ class Republisher:
         async with self._lock:
             connection = await self._connected()
             if connection.blocked:
-                self._session.warn_once(f"retries and dead letters wait for RabbitMQ: {BLOCKED}")
+                self._warn_once(f"retries and dead letters wait for RabbitMQ: {BLOCKED}")
             confirms = self._channels.get(queue)
             if confirms is None or not confirms.channel.open:
                 await topology.declare_exchanges(connection)
@@ -118,7 +117,7 @@ class Republisher:
         if self._connection is None or not self._connection.alive:
             self._channels.clear()
             self._delays_declared = False
-            self._connection = await self._session.connect(f"{self._session.name} retries")
+            self._connection = await self._connect()
         return self._connection
 
     async def reply(self, address: str, correlation: str, reply: Reply, to: str) -> None:

@@ -7,7 +7,8 @@ None is published again by itself, because nobody here knows whether it has run.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from concurrent.futures import Future
+from typing import Final
 
 from postroom.brokers.pending import Pending
 from postroom.errors import NoReply, NotPublished, PublishUnknown
@@ -19,11 +20,8 @@ from . import messages
 from .amqp.connection import ChannelClosed, Connection
 from .amqp.frames import Delivered
 from .confirms import ConfirmChannel
-from .publisher import UNSENT, Call, Item, Part, Publisher
-from .sender import Sender
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
+from .publisher import Publisher
+from .sender import UNSENT, Call, Item, Part, Sender
 
 REPLIES: Final = "amq.rabbitmq.reply-to"
 
@@ -35,7 +33,7 @@ class Requests(Publisher):
         self._asking: dict[str, Future[Reply]] = {}  # by the ids of requests that are being published
         super().__init__("postroom-requests", lambda loop: _RequestSender(loop, connect, self._asking))
 
-    def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
         """As ``Broker.request``."""
         message.headers[h.REPLY_TO] = REPLIES
         self._asking[message.id] = reply
@@ -54,7 +52,7 @@ class _RequestSender(Sender):
         self,
         loop: asyncio.AbstractEventLoop,
         connect: Callable[[], Awaitable[Connection]],
-        asking: "dict[str, Future[Reply]]",
+        asking: dict[str, Future[Reply]],
     ) -> None:
         super().__init__(loop, connect)
         self._asking = asking

@@ -12,15 +12,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from postroom.errors import BrokerError, SettingsError
-from postroom.threads import new_lock
+from msgspec import Struct
 
-from . import delays, topology
+from postroom.errors import BrokerError, SettingsError
+from postroom.threads import Gate, new_lock
+
+from . import delays, topology, unroutable
 from .amqp.connection import Connection
-from .confirms import ConfirmChannel, Outcome
+from .background import Background
+from .confirms import ConfirmChannel, Outcome, Outgoing
 from .connecting import CannotConnect, log, pauses
-from .io_thread import Background
-from .publisher import CONFIRMED, FAILED, SENT, UNKNOWN, UNSENT, Call, Item, Part
 
 # How much may be sent and not yet confirmed; the rest waits.
 MAX_UNCONFIRMED: Final = 2000
@@ -40,6 +41,56 @@ MOST_CHANNELS: Final = 1000
 FOR_DECLARING: Final = 47  # channels that are left to declarations
 
 CLOSED: Final = "the connection was closed by this program"
+BLOCKED: Final = "it is low on memory or disk and has stopped all publishers"
+
+UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
+
+
+class Item(Outgoing, eq=False, kw_only=True):
+    """A message of a call. ``state`` is one of the constants above; ``why`` explains FAILED and UNKNOWN;
+    ``channel`` is what it was written to; ``again``: it is tried for the second time."""
+
+    call: "Call"
+    state: int = UNSENT
+    why: str = ""
+    again: bool = False
+    channel: ConfirmChannel | None = None
+
+
+class Call(Struct, eq=False):
+    """Messages that one thread publishes to a queue, and waits for until all are settled or it gives up. ``sender``
+    has taken them; ``why`` says what delays them."""
+
+    queue: str
+    delayed: bool
+    keys: bool  # some of them have one, and go to shards
+    deadline: float
+    left: int  # to be settled
+    settled: Gate  # opens when all are
+    items: list[Item] = []
+    urgent: set[str] = set()  # the places whose urgent events are among them
+    sender: "Sender | None" = None
+    given_up: bool = False  # nothing of it is written from now on
+    why: str = ""
+
+    def settle(self, item: Item, state: int, why: str) -> None:
+        """CONFIRMED, FAILED and UNKNOWN are final."""
+        item.state, item.why = state, why
+        self.left -= 1
+        if self.left == 0:
+            self.settled.open()
+
+
+class Part(Struct, eq=False):
+    """Items of one call that wait together, in order."""
+
+    call: Call
+    items: list[Item]
+
+    def fail(self, why: str) -> None:
+        """As ``Call.settle``."""
+        for item in self.items:
+            self.call.settle(item, FAILED, why)
 
 
 class _Queue:
@@ -241,7 +292,7 @@ class Sender:
         with self._lock:
             self._connection = connection
             self._write()
-        self._background.start(delays.free(connection, lambda _: self._connect()))
+        self._background.start(unroutable.free(connection, lambda _: self._connect()))
 
     def _lose(self) -> None:
         """The connection is gone. Its channels have settled what was written; the rest waits for the next one."""

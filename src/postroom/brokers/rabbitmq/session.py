@@ -16,12 +16,12 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
-from . import delays, notices, topology, unroutable
+from . import notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
+from .background import Background
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, log, pauses
-from .io_thread import Background
 from .republish import Republisher
 from .shards import TURN, WINDOW, Shard, Share
 from .subscription import ADVICE, Subscription, Tag, in_hand_limit
@@ -36,18 +36,12 @@ COUNT_TIMEOUT: Final = 60.0  # longer than for other requests: a count is no rea
 class RabbitMQSession(Session):
     """See ``brokers.base.Session``. ``connect`` makes a connection for the role it is given."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        listener: Listener,
-        name: str,
-        connect: Connect,
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str, connect: Connect) -> None:
         self._loop = loop
         self.listener = listener
         self.name = name
-        self.connect = connect
-        self._republisher = Republisher(self)
+        self._connect = connect
+        self._republisher = Republisher(lambda: connect(f"{name} retries"), self._warn_once)
         # After a bug in one of its tasks this session may take nothing more, so the consumer ends the process.
         self._background = Background(loop)
         self._connection: Connection | None = None
@@ -75,13 +69,13 @@ class RabbitMQSession(Session):
             except BrokerError as error:
                 if error.permanent:
                     raise BrokerError(f"{self.name}: {error}") from error
-                self.warn_once(str(error))
+                self._warn_once(str(error))
                 await asyncio.sleep(next(waits))
         self._background.start(self._keep())
         self._background.start(self._poll_pauses())
-        self._background.start(delays.free(self._connection, self.connect))
+        self._background.start(unroutable.free(self._connection, self._connect))
         self._background.start(
-            unroutable.bring_back(self.connect, lambda: self._connection, lambda: self._subscriptions)
+            unroutable.bring_back(self._connect, lambda: self._connection, lambda: self._subscriptions)
         )
         for subscription in self._subscriptions.values():
             self.realign(subscription, fresh=True)
@@ -89,14 +83,14 @@ class RabbitMQSession(Session):
     async def _prepared(self) -> Connection:
         """A connection on which the exchanges exist and pauses are noticed. There is none until we know which events
         were cancelled while they waited."""
-        connection = await self.connect(self.name)
+        connection = await self._connect(self.name)
         try:
             await topology.declare_exchanges(connection)
             await notices.listen(connection, self._heard)
             try:
                 await self._cancelled.read()
             except NotPermitted as error:
-                self.warn_once(f"events that were cancelled while they waited may run: {error}")
+                self._warn_once(f"events that were cancelled while they waited may run: {error}")
         except BaseException:
             connection.abort("the connection could not be prepared")
             raise
@@ -124,7 +118,7 @@ class RabbitMQSession(Session):
             try:
                 self._connection = await self._prepared()
             except (BrokerError, SettingsError) as error:
-                self.warn_once(str(error))
+                self._warn_once(str(error))
             else:
                 return
 
@@ -138,7 +132,7 @@ class RabbitMQSession(Session):
             if isinstance(subscription, Shard):
                 subscription.wanted = None
 
-    def warn_once(self, sentence: str) -> None:
+    def _warn_once(self, sentence: str) -> None:
         if sentence not in self._said:
             self._said.add(sentence)
             log.warning("%s: %s; trying again until it succeeds", self.name, sentence)
@@ -325,7 +319,7 @@ class RabbitMQSession(Session):
         try:
             if subscription.doubtful:
                 # RabbitMQ closes a connection, a minute later, over a queue that has no leader to subscribe at.
-                async with await self.connect(f"{self.name} probe") as probe:
+                async with await self._connect(f"{self.name} probe") as probe:
                     await Browser.on(probe, subscription.queue, 1)  # what it is handed out comes back
                 subscription.doubtful = False
             subscription_connection = await self._connection_of(subscription, connection)
@@ -337,7 +331,7 @@ class RabbitMQSession(Session):
             if not subscription.doubtful and (not connection.alive or connection.closing):
                 return
             # This queue alone cannot be consumed, perhaps for a while.
-            self.warn_once(f"the queue {subscription.queue!r} cannot be consumed: {error}")
+            self._warn_once(f"the queue {subscription.queue!r} cannot be consumed: {error}")
             channel = subscription.lose()
             if channel is not None and channel.open:  # RabbitMQ would go on delivering to it
                 self.taken_back(subscription, channel, str(error))
@@ -352,7 +346,7 @@ class RabbitMQSession(Session):
             return connection
         async with self._connecting:
             while len(self._further) < place:
-                further = await self.connect(f"{self.name} {len(self._further) + 2}")
+                further = await self._connect(f"{self.name} {len(self._further) + 2}")
                 further.lost.add_done_callback(self._on_further_lost)
                 self._further.append(further)
         return self._further[place - 1]
@@ -408,7 +402,7 @@ class RabbitMQSession(Session):
                     break
                 await asyncio.sleep(0.02)  # RabbitMQ 4 ends the subscription some milliseconds before the queue goes
         except BrokerError as error:
-            self.warn_once(f"the queue {subscription.queue!r} cannot be looked for: {error}")
+            self._warn_once(f"the queue {subscription.queue!r} cannot be looked for: {error}")
         self._try_later(subscription)
 
     # Queues whose events have keys
@@ -434,7 +428,7 @@ class RabbitMQSession(Session):
                         share = self._new_share(inlet, OLD_WINDOW)
                     await share.look(connection)
                 except BrokerError as error:
-                    self.warn_once(f"the shards of {inlet.queue!r} cannot be shared out: {error}")
+                    self._warn_once(f"the shards of {inlet.queue!r} cannot be shared out: {error}")
             soon = share is not None and not share.joined
             await asyncio.sleep(0.1 if soon else random.uniform(0.5 * TURN, 1.5 * TURN))
 
@@ -474,7 +468,7 @@ class RabbitMQSession(Session):
             paused = await notices.is_paused(connection, subscription.queue)
             if paused is None:
                 marker = topology.marker(subscription.queue)
-                self.warn_once(
+                self._warn_once(
                     f"this account may not read {marker!r}, so its queue is consumed also while it is paused"
                 )
             subscription.paused = paused or False
@@ -512,8 +506,7 @@ class RabbitMQSession(Session):
         if self._loop.time() < self._untold.get(queue, 0.0):
             return 0, 0
         if self._counting is None or self._counting.connection is not connection or not self._counting.open:
-            self._counting = await connection.channel()
-            self._counting.patience = COUNT_TIMEOUT
+            self._counting = await connection.channel(COUNT_TIMEOUT)
         try:
             found = await self._counting.find("queue", queue)
         except NotPermitted:

@@ -13,7 +13,7 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from postroom.brokers.base import Delivery
 
@@ -22,10 +22,7 @@ from .amqp.connection import Channel, Connection
 from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
-from .subscription import Subscription, Tag
-
-if TYPE_CHECKING:
-    from .session import RabbitMQSession
+from .subscription import Owner, Subscription, Tag
 
 WINDOW: Final = 256
 """How many events of a shard are in hand at most. If so many wait behind one that is retried, the other keys of its
@@ -52,7 +49,7 @@ class Shard(Subscription):
     closes the channel: then all that was in hand returns in its order. If it cancelled the consumer, lowered the
     prefetch or returned a single event, another consumer could get later events of a key before earlier ones."""
 
-    def __init__(self, queue: str, events_of: str, session: "RabbitMQSession") -> None:
+    def __init__(self, queue: str, events_of: str, session: Owner) -> None:
         self._kept = 0  # events that the listener gave back, or never got
         self._leaving = False
         self._waiting: list[Delivery] = []  # in hand, and not passed on yet
@@ -205,7 +202,7 @@ class Share:
     """One session's share of the shards of a queue. ``inlet`` is its subscription to the queue itself, where events
     without a key wait. ``window``: how many events of a shard are in hand at most."""
 
-    def __init__(self, inlet: Subscription, shards: list[Shard], window: int, session: "RabbitMQSession") -> None:
+    def __init__(self, inlet: Subscription, shards: list[Shard], window: int, session: Owner) -> None:
         self._inlet = inlet
         self.shards = shards
         self._window = window

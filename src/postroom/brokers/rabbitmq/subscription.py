@@ -5,11 +5,11 @@ import asyncio
 import re
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 
-from postroom.brokers.base import Delivery, InHandLimit
+from postroom.brokers.base import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 
@@ -18,9 +18,6 @@ from .amqp import frames
 from .amqp.connection import Channel, Connection, NotPermitted
 from .amqp.frames import Delivered
 from .connecting import pauses
-
-if TYPE_CHECKING:
-    from .session import RabbitMQSession
 
 TOGETHER: Final = 100  # acknowledgements that are sent at once without waiting for more
 GATHERING: Final = 0.005  # seconds in which acknowledgements are gathered
@@ -54,10 +51,24 @@ class Tag(Struct, eq=False):
     number: int
 
 
+class Owner(Protocol):
+    """The part of ``RabbitMQSession`` that its subscriptions and shards use."""
+
+    name: str
+    listener: Listener
+
+    def arrived(self, deliveries: list[Delivery]) -> None: ...
+    def give_back(self, deliveries: Sequence[Delivery]) -> None: ...
+    def move_into_shard(self, delivery: Delivery) -> None: ...
+    def realign(self, subscription: "Subscription") -> None: ...
+    def taken_back(self, subscription: "Subscription", channel: Channel, why: str) -> None: ...
+    async def count(self, connection: Connection, queue: str) -> tuple[int, int]: ...
+
+
 class Subscription:
     """``wanted`` is the prefetch that the session asks for, or None for no deliveries; ``align`` tells RabbitMQ."""
 
-    def __init__(self, queue: str, session: "RabbitMQSession") -> None:
+    def __init__(self, queue: str, session: Owner) -> None:
         self.queue = queue
         self.events_of = queue  # what the listener knows it by
         self.wanted: int | None = None

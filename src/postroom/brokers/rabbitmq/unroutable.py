@@ -8,11 +8,13 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, SettingsError
+from postroom.policy.retry import backoff
 from postroom.wire.message import Message
 
 from . import delays
@@ -47,7 +49,7 @@ async def bring_back(
     """For as long as a consumer runs: moves the events that wait for one of its ``queues`` into it. ``current``: the
     consumer's connection, which tells whether any events wait."""
     done: tuple[int | None, set[str]] = None, set()
-    pause = LOOK
+    misses = 0
     while True:
         connection, mine = current(), set(queues())
         waiting: int | None = 0
@@ -60,12 +62,19 @@ async def bring_back(
                     done = await delays.count_unroutable(connection), mine
         except FAILURES as error:
             log.warning("delayed events whose queue exists again are not in it yet: %s; trying again", error)
-        pause = min(2 * pause, SELDOM) if waiting is None else LOOK
-        await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
+        misses = misses + 1 if waiting is None else 0
+        await asyncio.sleep(random.uniform(0.5, 1.5) * backoff(misses + 1, LOOK, 1.0, SELDOM))
 
 
 async def _bring(queues: set[str], page: list[tuple[str, Message]]) -> list[SweepAction]:
     return [SweepAction.REQUEUE if queue_in(key) in queues else SweepAction.KEEP for key, _ in page]
+
+
+async def free(connection: Connection, connect: Connect) -> None:
+    """Calls ``free_stuck`` if an older version has used the delay queues."""
+    with suppress(BrokerError):
+        if not await delays.is_free(connection):
+            await free_stuck(connect)
 
 
 async def free_stuck(connect: Connect) -> None:

@@ -11,11 +11,10 @@ from pika import frame, spec
 from postroom.errors import BrokerError
 
 from . import frames
-from .frames import Decoder, Receiver, Transport, ignore
+from .frames import MAX_FRAME_SIZE, Decoder, Receiver, Transport, ignore
 from .names import Names
 
-MOST_FRAME: Final = 131_072  # bytes; the broker may lower it
-MOST_CHANNELS: Final = 65_535  # likewise
+MOST_CHANNELS: Final = 65_535  # the broker may lower it
 REPLY_TIMEOUT: Final = 10.0  # for each request to the broker
 # In heartbeats. RabbitMQ sends something twice in each (https://www.rabbitmq.com/docs/heartbeats).
 SILENCE: Final = 1.5
@@ -44,10 +43,10 @@ class Connection:
         self.lost: asyncio.Future[str] = loop.create_future()
         self.blocked = False
         self.closing = False
-        self.on_unblocked: Callable[[], None] = lambda: None
+        self.on_unblocked: Callable[[], None] = ignore
         self.version = ""  # of the broker
         self.names = Names()
-        self.max_frame = MOST_FRAME
+        self.max_frame = MAX_FRAME_SIZE
         self.max_channels = 0
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
         self._room = asyncio.Semaphore(0)  # for more channels
@@ -72,7 +71,7 @@ class Connection:
         tune = await self._control.ask(
             spec.Connection.StartOk(properties, "PLAIN", f"\0{user}\0{password}"), "the login"
         )
-        self.max_frame = min(tune.frame_max or MOST_FRAME, MOST_FRAME)
+        self.max_frame = min(tune.frame_max or MAX_FRAME_SIZE, MAX_FRAME_SIZE)
         self.max_channels = min(tune.channel_max or MOST_CHANNELS, MOST_CHANNELS)
         self._room = asyncio.Semaphore(self.max_channels)
         self._control.send(spec.Connection.TuneOk(self.max_channels, self.max_frame, heartbeat))
@@ -89,7 +88,7 @@ class Connection:
         connection."""
         return self.max_frame - frames.AROUND_PROPERTIES
 
-    async def channel(self) -> "Channel":
+    async def channel(self, call_timeout: float = REPLY_TIMEOUT) -> "Channel":
         """A new channel. If the broker allows no more of them, waits until one is closed. Raises BrokerError."""
         try:
             async with asyncio.timeout(REPLY_TIMEOUT):
@@ -104,7 +103,7 @@ class Connection:
         if self.closing:
             raise BrokerError("the connection to RabbitMQ is closing")
         number = next(number for number in itertools.count(1) if number not in self._channels)
-        channel = self._channels[number] = Channel(self, number)
+        channel = self._channels[number] = Channel(self, number, call_timeout)
         await channel.ask(spec.Channel.Open(), "channel.open")
         return channel
 
@@ -215,12 +214,12 @@ class Channel(Receiver):
     within which a reply must come.
     """
 
-    def __init__(self, connection: Connection, number: int) -> None:
+    def __init__(self, connection: Connection, number: int, call_timeout: float = REPLY_TIMEOUT) -> None:
         super().__init__()
         self.connection = connection
         self.number = number
         self.open = True
-        self.patience = REPLY_TIMEOUT
+        self._call_timeout = call_timeout
         self.on_return: Callable[[Any, bytes], None] = ignore
         self.on_cancelled: Callable[[], None] = ignore
         self.on_closed: Callable[[ChannelClosed], None] = ignore
@@ -234,12 +233,12 @@ class Channel(Receiver):
         """
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
-        return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip())
+        return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self._call_timeout)
 
-    async def ask(self, request: Any, name: str) -> Any:
+    async def ask(self, request: Any, name: str, timeout: float = REPLY_TIMEOUT) -> Any:
         """As ``call``, for a request that pika can encode."""
         try:
-            async with asyncio.timeout(self.patience):
+            async with asyncio.timeout(timeout):
                 while self._reply is not None:
                     await asyncio.wait([self._reply])
                 if not self.open:
@@ -250,7 +249,7 @@ class Channel(Receiver):
                 # Not cancelled with the task that asks, because the reply comes anyway.
                 await asyncio.wait([reply])
         except TimeoutError:
-            why = f"RabbitMQ did not answer {name} within {self.patience:.0f} seconds"
+            why = f"RabbitMQ did not answer {name} within {timeout:.0f} seconds"
             self.connection.abort(why)
             hint = "; the queue may have no leader: see rabbitmq-queues quorum_status" if self.number else ""
             raise NoAnswer(why + hint) from None

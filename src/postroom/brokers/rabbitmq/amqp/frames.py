@@ -42,7 +42,7 @@ _AROUND = FRAME.size + 1  # a frame without its content: the header and the end 
 AROUND_PROPERTIES: Final = _HEADER.size + 1
 _SHORTEST_DELIVER = 4 + 1 + 8 + 1 + 1 + 1  # method; lengths of three texts; tag; redelivered
 _SHORTEST_HEADER = 2 + 2 + 8 + 2  # class, unused, size of the body, flags
-_LONGEST = 131_072  # what we ask for when we connect; the broker can only lower it
+MAX_FRAME_SIZE: Final = 131_072  # requested at login; the broker can only lower it
 
 # From 128 KiB on, malloc maps new memory for each read. A TLS record is smaller, so nothing stays behind in OpenSSL,
 # where the loop would not see it.
@@ -89,11 +89,7 @@ class Transport:
     """
 
     def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        sock: socket.socket,
-        decoder: "Decoder",
-        lost: Callable[[str], None],
+        self, loop: asyncio.AbstractEventLoop, sock: socket.socket, decoder: "Decoder", lost: Callable[[str], None]
     ) -> None:
         self._loop = loop
         self._sock = sock
@@ -301,7 +297,7 @@ class Decoder:
             return 0
         kind, channel, length = FRAME.unpack_from(data, start)
         size: int = length + _AROUND
-        if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or size > _LONGEST:
+        if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or size > MAX_FRAME_SIZE:
             self._refuse("it does not speak AMQP 0-9-1")
         if start + size > len(data):
             self._needed = size
