@@ -18,7 +18,7 @@ from postroom.brokers.base import Broker, StreamChanged, StreamReader
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import expired, streams
 from postroom.brokers.postgresql.address import server
-from postroom.brokers.postgresql.connection import Link
+from postroom.brokers.postgresql.link import Link
 from postroom.errors import BrokerError
 
 pytestmark = pytest.mark.postgres

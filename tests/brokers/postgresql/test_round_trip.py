@@ -11,7 +11,8 @@ from tests.proxy import Proxy
 from tests.waiting import eventually
 
 from postroom.brokers.postgresql.address import server
-from postroom.brokers.postgresql.connection import Connection, Link
+from postroom.brokers.postgresql.connection import Connection
+from postroom.brokers.postgresql.link import Link
 
 pytestmark = pytest.mark.postgres
 

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.brokers.base import AnswerCallback, Entry, Listener, Question, Session, StreamReader
@@ -12,9 +13,10 @@ from postroom.brokers.tables.watch import own
 from postroom.wire.message import Headers, Message
 
 from . import address, claims, faults, liveness, offsets
-from .connection import Connection, Link
+from .connection import Connection
 from .drain import taker
 from .lanes import lane_of
+from .link import Link
 from .publish import Publisher
 from .replies import Replies
 from .results import results
@@ -62,7 +64,7 @@ class PostgreSQLBroker(TableBroker):
         from .session_thread import PostgreSQLThread
 
         # It asks this broker, for a server allows few connections.
-        return TableSession(loop, listener, self, PostgreSQLThread(self._server, name, loop))
+        return TableSession(loop, listener, self, partial(PostgreSQLThread, self._server, name, loop))
 
     def newest(self, stream: str) -> Entry:
         """The newest entry of a stream."""

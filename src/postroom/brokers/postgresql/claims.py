@@ -10,7 +10,8 @@ from typing import Final
 from .lanes import URGENT, beside
 from .late import late
 from .liveness import IS_REGISTERED
-from .schema import NOW, lock_number
+from .namespace import lock_number
+from .schema import NOW
 
 
 def lock_of(schema: str, lane: str) -> int:

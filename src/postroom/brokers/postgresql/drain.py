@@ -7,7 +7,7 @@ events return to where they were.
 import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -15,10 +15,8 @@ from postroom.brokers.tables.columns import message
 from postroom.wire.message import Message
 
 from . import claims, liveness
+from .connection import Connection
 from .lanes import beside, lanes
-
-if TYPE_CHECKING:
-    from .connection import Connection
 
 LEASE: Final = 300.0
 """Seconds that a page may take, if only the lease tells that this process lives."""
@@ -38,7 +36,7 @@ class Page(Struct, frozen=True):
 class Taker:
     """A session without a consumer."""
 
-    def __init__(self, connection: "Connection", session: int) -> None:
+    def __init__(self, connection: Connection, session: int) -> None:
         self._connection = connection
         self._session = session
         self._claims = itertools.count(session << 32)
@@ -81,7 +79,7 @@ class Taker:
 
 
 @contextmanager
-def taker(connection: "Connection") -> Iterator[Taker]:
+def taker(connection: Connection) -> Iterator[Taker]:
     """Takes also what dead sessions hold. In the end, what was not deleted goes back."""
     liveness.remove_dead(connection)
     session = liveness.register(connection, "postroom").session

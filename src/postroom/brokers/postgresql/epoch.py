@@ -13,15 +13,14 @@ the positions of all lanes, which refer to transaction ids of the old server. Ev
 order.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from psycopg import errors
 
 from . import sequences
-from .schema import NOW, lock_number
-
-if TYPE_CHECKING:
-    from .connection import Connection
+from .connection import Connection
+from .namespace import lock_number
+from .schema import NOW
 
 RECONNECT_GRACE: Final = 15.0
 """Seconds for which no other session gets the ordered and limited events of a session that has lost its connection.
@@ -51,7 +50,7 @@ SELECT CASE WHEN EXISTS (SELECT FROM sessions) THEN {NOW} + $1 ELSE 0 END WHERE 
 """  # noqa: S608
 
 
-def ensure(connection: "Connection") -> None:
+def ensure(connection: Connection) -> None:
     """Begins a new epoch if the current one has ended. Any number of processes may call this at once.
 
     A connection that may not write leaves that to the next one that may. Raises psycopg.Error.
@@ -63,7 +62,7 @@ def ensure(connection: "Connection") -> None:
         return  # a replica answers "not supported" when an unlogged table is read
 
 
-def _begin(connection: "Connection") -> None:
+def _begin(connection: Connection) -> None:
     connection.execute(sequences.ADVANCE)
     with connection.round_trip() as trip:
         trip.execute("SELECT pg_advisory_xact_lock($1)", (lock_number(connection.server.schema, "epoch"),))

@@ -9,8 +9,9 @@ from typing import Final
 from postroom.brokers.base import STREAM_RETENTION, max_stream_size
 
 from .connection import Connection
+from .namespace import lock_number
 from .offsets import NUMBERED_AT_ONCE, numbered
-from .schema import NOW, lock_number
+from .schema import NOW
 
 MOST_ENTRIES: Final = 2000
 """That one call deletes of a stream, so that it takes some ten milliseconds."""

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 from psycopg import errors
@@ -12,8 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError, PostroomError
 
-if TYPE_CHECKING:
-    from .connection import Server
+from .connection import Server
 
 _ROUTE: Final = re.compile(
     r'connection (?:failed|is bad): (?:connection to server .*?"(?: \(.*?\))?(?:, port \d+)? failed: )?(?:[A-Z]+: +)?'
@@ -44,7 +43,7 @@ def is_data_error(error: Exception) -> bool:
     return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in ("22", "23", "54", "P0")
 
 
-def sentence(error: Exception, server: "Server") -> str:
+def sentence(error: Exception, server: Server) -> str:
     """What happened, and what to do."""
     if isinstance(error, PostroomError):
         return str(error)
@@ -72,7 +71,7 @@ def sentence(error: Exception, server: "Server") -> str:
     return f"{server.shown}: {said}"
 
 
-def failure(error: Exception, server: "Server") -> BrokerError:
+def failure(error: Exception, server: Server) -> BrokerError:
     """The error to raise instead of this one."""
     refused = is_data_error(error)
     failure = (Refused if refused else BrokerError)(sentence(error, server))
@@ -80,7 +79,7 @@ def failure(error: Exception, server: "Server") -> BrokerError:
     return failure
 
 
-def grants(server: "Server") -> str:
+def grants(server: Server) -> str:
     """The statements that let a role use tables that another one has made."""
     role = server.role or conninfo_to_dict(server.conninfo).get("user", "USER")
     schema, user = f'"{server.schema}"', f'"{role}"'
@@ -92,7 +91,7 @@ def grants(server: "Server") -> str:
 
 
 @contextmanager
-def as_broker_error(server: "Server") -> Iterator[None]:
+def as_broker_error(server: Server) -> Iterator[None]:
     """Turns psycopg's errors into BrokerError with a sentence."""
     try:
         yield

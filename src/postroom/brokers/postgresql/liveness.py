@@ -11,7 +11,7 @@ holds.
 """
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import UUID
 
 from msgspec import Struct
@@ -20,10 +20,9 @@ from postroom.brokers.tables.claims import LEASE
 from postroom.errors import BrokerError
 
 from . import epoch
-from .schema import NOW, SESSION_LOCKS
-
-if TYPE_CHECKING:
-    from .connection import Connection
+from .connection import Connection
+from .namespace import SESSION_LOCKS
+from .schema import NOW
 
 RENEW: Final = 10.0
 
@@ -107,7 +106,7 @@ RETURNING place, seqs[1], id, lane
 _EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[])"
 
 
-def register(connection: "Connection", name: str) -> Registration:
+def register(connection: Connection, name: str) -> Registration:
     """Registers a session. Raises psycopg.Error and EpochEnded.
 
     Ids rise, so that the oldest session of a queue keeps its keys. After a failover or a move the sequence may repeat
@@ -126,7 +125,7 @@ class EpochEnded(BrokerError):
     """A session cannot register until a new connection has begun the next epoch."""
 
 
-def adopt(connection: "Connection", me: int, previous: Collection[int]) -> tuple[list[tuple[int, str]], set[int]]:
+def adopt(connection: Connection, me: int, previous: Collection[int]) -> tuple[list[tuple[int, str]], set[int]]:
     """Takes over the claims of this consumer's previous sessions, and deletes those sessions.
 
     Returns the id and lane of each claim, oldest first, and the sessions that remain because the server has not ended
@@ -140,7 +139,7 @@ def adopt(connection: "Connection", me: int, previous: Collection[int]) -> tuple
     return claims, {session for (session,) in remaining.fetchall()}
 
 
-def remove_dead(connection: "Connection", me: int = 0) -> set[str]:
+def remove_dead(connection: Connection, me: int = 0) -> set[str]:
     """Releases the claims of sessions that are dead or hang, and deletes the sessions that then hold nothing. Returns
     the lanes of the released events. ``me``: the session that has this connection."""
     if not (connection.execute(_DEAD_NEAR, (me,)) if me else connection.execute(_DEAD)):
@@ -154,7 +153,7 @@ def remove_dead(connection: "Connection", me: int = 0) -> set[str]:
     return {lane for (lane,) in released.fetchall()}
 
 
-def leave(connection: "Connection", me: int) -> None:
+def leave(connection: Connection, me: int) -> None:
     """Ends a session in order. What it held goes back, and nothing is counted."""
     with connection.round_trip() as trip:
         trip.execute("DELETE FROM postroom.sessions WHERE id = $1", (me,))

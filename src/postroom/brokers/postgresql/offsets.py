@@ -13,7 +13,8 @@ from postroom.brokers.tables.columns import message
 
 from .connection import Connection
 from .late import late
-from .schema import NOW, lock_number
+from .namespace import lock_number
+from .schema import NOW
 
 NUMBERED_AT_ONCE: Final = 5000
 READ_AT_ONCE: Final = 1000

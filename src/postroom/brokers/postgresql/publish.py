@@ -16,8 +16,9 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.threads import ServiceThread, gate, sleep
 
 from . import arrays, faults
-from .connection import Connection, Link, Server
+from .connection import Connection, Server
 from .lanes import lane_of, notification
+from .link import Link
 from .schema import DECLARE, NOW
 
 PAUSE: Final = 0.05

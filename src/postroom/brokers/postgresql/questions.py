@@ -3,15 +3,13 @@
 import secrets
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from postroom.brokers.base import AnswerCallback, Question
 from postroom.brokers.tables import answers
 
+from .link import Link
 from .schema import NOW
-
-if TYPE_CHECKING:
-    from .connection import Link
 
 LONGEST_PAUSE: Final = 0.05
 """Seconds between looks for answers."""
@@ -25,7 +23,7 @@ _ANSWERS: Final = "DELETE FROM postroom.replies WHERE caller = $1 RETURNING id, 
 _FORGET: Final = f"DELETE FROM postroom.questions WHERE session = ANY ($1) AND (asker = $2 OR expires < {NOW})"  # noqa: S608
 
 
-def ask(link: "Link", sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
+def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
     """As ``Broker.ask``, of these sessions."""
     asker = secrets.token_hex(8)
     until = time.monotonic() + seconds

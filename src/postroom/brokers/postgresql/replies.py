@@ -7,7 +7,8 @@ from postroom.brokers.tables.columns import decoded
 from postroom.wire.reply import Reply
 
 from . import faults
-from .connection import Listening, Server
+from .connection import Server
+from .link import Listening
 
 # $1 caller
 _COLLECT: Final = """

@@ -12,7 +12,8 @@ from psycopg import errors
 from postroom.brokers.tables.results_thread import Query, ResultsThread
 
 from . import faults
-from .connection import Connection, Link, Server
+from .connection import Connection, Server
+from .link import Link
 
 
 def results(server: Server) -> ResultsThread:

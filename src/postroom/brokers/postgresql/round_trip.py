@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from psycopg import Connection, abc
     from psycopg.pq.abc import PGresult
 
-from .schema import within
+from .namespace import within
 
 Statement = tuple[str, Sequence[Any]]
 """With its values."""

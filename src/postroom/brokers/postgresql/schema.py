@@ -19,18 +19,15 @@ Entries of streams stay in ``entries``. ``offsets`` has their order, as ``offset
 ``lane`` names a queue, or one of its shards (``lanes.py``). Times are the server's, in seconds since the epoch.
 """
 
-import hashlib
-from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from psycopg import errors
 
 from postroom.errors import BrokerError
 
 from . import cancellations
-
-if TYPE_CHECKING:
-    from .connection import Connection
+from .connection import Connection
+from .namespace import lock_number
 
 SCHEMA: Final = "postroom"
 
@@ -202,28 +199,11 @@ change a table, the server waits for all transactions that use it. Write ``IF NO
 all tables, these have no version, and all steps run again."""
 
 
-SESSION_LOCKS: Final = "session_locks()"
-"""In a statement: the first number of the advisory locks of sessions. The second is the session's."""
-
-
 _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """0 if somebody has emptied all tables of the database."""
 
 
-@cache
-def within(statement: str, schema: str) -> str:
-    """The statement, for the tables of this schema."""
-    locks = f"'{lock_number(schema, 'session') >> 32}'::int"
-    return statement.replace("postroom.", f'"{schema}".').replace(SESSION_LOCKS, locks)
-
-
-def lock_number(schema: str, what: str) -> int:
-    """The number of the advisory lock for this."""
-    digest = hashlib.sha256(f"{schema} {what}".encode()).digest()
-    return int.from_bytes(digest[:8], "big", signed=True)
-
-
-def prepare(connection: "Connection") -> None:
+def prepare(connection: Connection) -> None:
     """One query if the tables are as they should be. Any number of processes may do this at once.
 
     Raises psycopg.Error, or BrokerError where this role may not make them, and for tables of a newer Postroom.
@@ -241,7 +221,7 @@ def prepare(connection: "Connection") -> None:
         _make(connection)
 
 
-def _make(connection: "Connection") -> None:
+def _make(connection: Connection) -> None:
     server = connection.server
     schema = f'"{server.schema}"'
     try:

@@ -16,17 +16,20 @@ from postroom.brokers.base import Answer, Question, event_question
 from postroom.brokers.tables import answers
 from postroom.brokers.tables.claims import LEASE, Lost
 from postroom.brokers.tables.commands import Command
+from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 from postroom.wire.reply import Reply
 
 from . import claims, liveness, turn
-from .connection import Connection, Listening, Server
+from .connection import Connection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
 from .faults import for_good, sentence
 from .lanes import is_called, lanes, notification, queue_of, shard_of
-from .schema import DECLARE, lock_number
+from .link import Listening
+from .namespace import lock_number
+from .schema import DECLARE
 from .sweep import Sweep
 from .turn import Change, Claim, Lane, Subscription, Turn
 
@@ -55,8 +58,8 @@ class PostgreSQLThread(SessionThread):
 
     errors = (psycopg.Error, BrokerError)
 
-    def __init__(self, server: Server, name: str, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__("postgresql", server.shown, loop)
+    def __init__(self, server: Server, name: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
+        super().__init__("postgresql", server.shown, loop, session)
         self._server = server
         self._name = name
         self._link = Listening(server, f"postroom: {name}")

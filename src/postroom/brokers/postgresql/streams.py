@@ -16,8 +16,9 @@ from postroom.brokers.tables.watch import Watch
 from postroom.errors import BrokerError
 
 from . import faults, offsets
-from .connection import Connection, Listening, Server
+from .connection import Connection, Server
 from .expired import delete_expired
+from .link import Listening
 
 LOOK_EVERY: Final = 0.5
 """Seconds. Nothing wakes readers for what other programs publish."""

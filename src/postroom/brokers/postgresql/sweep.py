@@ -8,15 +8,13 @@ sweep checks the invariant itself, so it also repairs causes that nobody has tho
 import logging
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from psycopg import errors
 
 from . import claims, sequences
+from .connection import Connection
 from .lanes import queue_of
-
-if TYPE_CHECKING:
-    from .connection import Connection
 
 log = logging.getLogger("postroom.postgresql")
 
@@ -80,7 +78,7 @@ class Sweep:
     def __init__(self) -> None:
         self.due = 0.0
 
-    def run(self, connection: "Connection", lanes: Sequence[str]) -> set[str]:
+    def run(self, connection: Connection, lanes: Sequence[str]) -> set[str]:
         """Repairs these lanes where necessary. Returns those that have ready events. Raises psycopg.Error."""
         began = time.monotonic()
         try:
@@ -105,7 +103,7 @@ class Sweep:
         return ready
 
 
-def unreachable(connection: "Connection") -> dict[str, int]:
+def unreachable(connection: Connection) -> dict[str, int]:
     """Counts the events that violate the invariant, by queue. Changes nothing. Raises psycopg.Error."""
     lanes = [lane for (lane,) in connection.execute("SELECT DISTINCT lane FROM postroom.positions")]
     found: dict[str, int] = {}
@@ -114,7 +112,7 @@ def unreachable(connection: "Connection") -> dict[str, int]:
     return found
 
 
-def _repair(connection: "Connection", lane: str) -> None:
+def _repair(connection: Connection, lane: str) -> None:
     """Commits asynchronously, as a claim does: the epoch that follows a crash makes all events ready anyway."""
     with connection.round_trip() as trip:
         trip.execute(claims.LOCK, (claims.lock_of(connection.server.schema, lane),))

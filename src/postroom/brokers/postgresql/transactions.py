@@ -22,8 +22,9 @@ from postroom.wire.message import Message
 from . import cancellations
 from .connection import Server
 from .lanes import lane_of, lanes
+from .namespace import within
 from .publish import Publisher
-from .schema import NOW, within
+from .schema import NOW
 
 ASKED_FOR: Final = 2.0
 """Seconds that a user's transaction waits for the broker's own connection, which is made for the first publish. If

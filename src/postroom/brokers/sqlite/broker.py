@@ -65,7 +65,7 @@ class SQLiteBroker(TableBroker):
 
         from .session_thread import SQLiteThread
 
-        return TableSession(loop, listener, SQLiteBroker(self.url), SQLiteThread(self.path, name, loop))
+        return TableSession(loop, listener, SQLiteBroker(self.url), partial(SQLiteThread, self.path, name, loop))
 
     def newest(self, stream: str) -> Entry:
         """The newest entry of a stream."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from postroom.brokers.tables.claims import Lost
+from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
 
@@ -31,8 +32,8 @@ class SQLiteThread(SessionThread):
 
     errors = (sqlite3.Error, BrokerError, OSError)
 
-    def __init__(self, path: str, name: str, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__("sqlite", path, loop)
+    def __init__(self, path: str, name: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
+        super().__init__("sqlite", path, loop, session)
         self._path = path
         self._handle = Handle(path, PATIENCE)
         self._registration = Registration(path, name)

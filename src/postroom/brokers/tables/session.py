@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from postroom.brokers.base import Answer, Delivery, Listener, Question, Refused, Session
 from postroom.wire import headers as h
@@ -10,23 +11,38 @@ from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
 from .broker import TableBroker
-from .commands import Command, Turn
-from .session_thread import SessionThread
+from .commands import Command, CommandQueue, Turn
 
 CLOSING = 5.0
 UNCLAIMED = 60.0  # seconds that a reply is kept where its request names no deadline
+
+
+class DatabaseThread(Protocol):
+    """The part of ``SessionThread`` that the loop uses."""
+
+    commands: CommandQueue
+
+    def start(self) -> asyncio.Future[None]: ...
+    def stop(self) -> asyncio.Future[None]: ...
+    def takes(self, queue: str) -> list[str]: ...
+    @property
+    def troubled(self) -> bool: ...
 
 
 class TableSession(Session):
     """See ``brokers.base.Session``. ``broker``: for questions; the session closes it. ``thread``: not yet started."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, listener: Listener, broker: TableBroker, thread: SessionThread
+        self,
+        loop: asyncio.AbstractEventLoop,
+        listener: Listener,
+        broker: TableBroker,
+        new_thread: Callable[["TableSession"], DatabaseThread],
     ) -> None:
         self._loop = loop
         self._listener = listener
         self._broker = broker
-        self._thread = thread
+        self._thread = new_thread(self)
         self._in_hand: dict[int, Delivery] = {}
         self._counts: dict[str, int] = {}
         self._prefetch: dict[str, int] = {}
@@ -37,7 +53,7 @@ class TableSession(Session):
 
     async def open(self) -> None:
         """Connects. Raises BrokerError for what only a person can mend; tries until it succeeds for all else."""
-        await asyncio.shield(self._thread.start(self))
+        await asyncio.shield(self._thread.start())
 
     def subscribe(
         self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0

@@ -7,15 +7,13 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from postroom.errors import BrokerError
 
 from .commands import Command, CommandQueue
+from .session import TableSession
 from .trouble import Trouble
-
-if TYPE_CHECKING:
-    from .session import TableSession
 
 
 class SessionThread(ABC):
@@ -27,10 +25,9 @@ class SessionThread(ABC):
     errors: ClassVar[tuple[type[Exception], ...]]
     """What ``_work`` and ``_leave`` may raise. Anything else ends the thread."""
 
-    _session: "TableSession"
-
-    def __init__(self, kind: str, database: str, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, kind: str, database: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
         self.commands = CommandQueue()
+        self._session = session
         self._kind = kind
         self._database = database
         self._loop = loop
@@ -46,10 +43,9 @@ class SessionThread(ABC):
 
     # Called on the loop.
 
-    def start(self, session: "TableSession") -> asyncio.Future[None]:
+    def start(self) -> asyncio.Future[None]:
         """Starts the thread. The future is done when the session is registered; it fails with BrokerError."""
         if self._thread is None:
-            self._session = session
             self._thread = threading.Thread(target=self._run, name=f"postroom-{self._kind}-session", daemon=True)
             self._thread.start()
         return self._started
