@@ -24,8 +24,8 @@ from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.browse import Taken
-from postroom.brokers.rabbitmq.declaring import make
+from postroom.brokers.rabbitmq.browse import QueueLocked
+from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported
 from postroom.wire import headers as h
@@ -142,7 +142,7 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
     accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each worker would read all delayed events, again and again."""
-    monkeypatch.setattr(unroutable, "SETTLED", 0.01)
+    monkeypatch.setattr(unroutable, "START_DELAY", 0.01)
     deploy, worker = (RabbitMQBroker(accounts.url(f"shop-{name}"), None) for name in ("deploy", "worker"))
     deploy.publish("plain", [message()], 3600, 30)
 
@@ -156,7 +156,7 @@ def test_who_may_not_make_queues_leaves_it_to_others_to_free_the_delay_queues(
 
     deploy._request(delete_mark)
     assert not worker._request(free)
-    deploy._request(lambda connection: make(connection, [delays.FREED]))
+    deploy._request(lambda connection: declare_all(connection, [delays.FREED]))
     deploy.close()
     worker.close()
 
@@ -266,7 +266,7 @@ def test_two_workers_do_not_share_dead_letters(accounts: Accounts) -> None:
 
         try:
             worker.sweep_dead("swept", judge)
-        except Taken:
+        except QueueLocked:
             return 0
         return seen
 

@@ -237,13 +237,13 @@ def test_acks_go_together_where_they_can() -> None:
 
 
 def test_the_way_through_the_ladder() -> None:
-    assert delays.way_in("a.b", 0.01) == delays.way_in("a.b", 1)
-    exchange, key = delays.way_in("a.b", 5)
+    assert delays.route("a.b", 0.01) == delays.route("a.b", 1)
+    exchange, key = delays.route("a.b", 5)
     assert exchange == "postroom.delay.02"
     assert key == ".".join("0" * 22 + "101") + ".a.b"
     assert delays.due_binding("a.b") == "*." * 25 + "a.b"
     with pytest.raises(Unsupported, match="388 days"):
-        delays.way_in("a.b", 2**25)
+        delays.route("a.b", 2**25)
 
 
 # Publishing
@@ -624,7 +624,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
         await asyncio.to_thread(broker.publish, queue, [message()], 0, 30)
         await recorder.until(lambda: len(recorder.deliveries) == 1)
         await asyncio.to_thread(broker.pause, queue)
-        await recorder.until(lambda: recorder.events == [("paused", queue)], session.POLL / 2)
+        await recorder.until(lambda: recorder.events == [("paused", queue)], session.POLL_INTERVAL / 2)
         await asyncio.to_thread(broker.publish, queue, [message()], 0, 30)
 
     async def second(hold: RabbitMQSession, recorder: Recorder) -> None:
@@ -633,7 +633,7 @@ def test_a_pause_reaches_consumers_and_outlasts_them(broker: RabbitMQBroker, que
         await recorder.until(lambda: recorder.events == [("paused", queue)])
         assert recorder.deliveries == []
         await asyncio.to_thread(broker.resume, queue)
-        await recorder.until(lambda: len(recorder.deliveries) == 1, session.POLL / 2)
+        await recorder.until(lambda: len(recorder.deliveries) == 1, session.POLL_INTERVAL / 2)
         assert recorder.events[-1] == ("resumed", queue)
 
     consuming(broker, first)
@@ -780,7 +780,7 @@ def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> No
 
 
 def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.browse.TURN", 0.5)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.browse.LOCK_TIMEOUT", 0.5)
     broker.publish(queue, [message()], 0, 30)
     bury_all(broker, queue, 1)
 

@@ -49,10 +49,10 @@ def publish(broker: RabbitMQBroker, queue: str) -> None:
 
 def test_a_key_has_its_shard_for_ever() -> None:
     """What foreign programs rely on, and events that wait."""
-    assert topology.place("q", {KEY: "account-7"}) == "q.16.5"
-    assert topology.place("q", {KEY: "ä"}) == "q.16.3"
-    assert topology.place("q", {}) == "q"
-    assert len({topology.place("q", {KEY: key}) for key in KEYS}) == 16
+    assert topology.target("q", {KEY: "account-7"}) == "q.16.5"
+    assert topology.target("q", {KEY: "ä"}) == "q.16.3"
+    assert topology.target("q", {}) == "q"
+    assert len({topology.target("q", {KEY: key}) for key in KEYS}) == 16
 
 
 def test_no_shard_is_left_over_by_a_member_that_takes_none(
@@ -88,7 +88,7 @@ def test_shares_follow_who_comes_and_goes(broker: RabbitMQBroker, queue: str) ->
         while sum(map(len, shards)) < 16:
             for consumer, its in zip(having, shards, strict=True):
                 got = consumer.rest()
-                its.update(topology.place(queue, delivery.message.headers) for delivery in got)
+                its.update(topology.target(queue, delivery.message.headers) for delivery in got)
                 consumer.ack(got)
             time.sleep(0.01)
         return shards
@@ -193,7 +193,7 @@ def test_what_is_on_its_way_when_a_shard_is_given_up_keeps_its_place(broker: Rab
 
 def ready_in_shards(broker: RabbitMQBroker, queue: str) -> int:
     """How many ready events wait where only workers of a queue with ``order_by`` or limits take them."""
-    places = broker._request(control.places, queue)
+    places = broker._request(control.targets, queue)
     return sum(ready for name, (ready, _) in places.items() if name not in (queue, topology.urgent(queue)))
 
 
@@ -251,7 +251,7 @@ def test_a_shard_is_taken_over_after_its_former_consumer_has_had_time_to_stop(
 def test_a_consumer_gets_its_own_events_back_at_once(
     broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER", 3600)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.shards.TAKEOVER_DELAY", 3600)
     broker.publish(queue, [Message(new_id(), b"{}", {KEY: "a"}, time.time())], 0, 30)
     consumer = Consumer(broker)
     consumer.subscribe_ordered(queue, 10)
@@ -280,7 +280,7 @@ def test_a_standby_passes_on_no_urgent_events(
 ) -> None:
     """Two consumers take up a shard at the same time, and RabbitMQ chooses one for each of its two queues."""
     broker.publish(queue, urgent_events(3), 0, 30)
-    shard = topology.place(queue, {LIMIT_KEY: "a"})
+    shard = topology.target(queue, {LIMIT_KEY: "a"})
     foreign.basic_consume(shard, lambda *_: None)
     count, misled = RabbitMQSession.count, []
 

@@ -335,7 +335,7 @@ def test_a_full_queue_refuses_and_the_error_names_which(
 def test_queues_beyond_the_channels_take_turns(
     broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "MOST_CHANNELS", 3)
+    monkeypatch.setattr(sender, "MAX_CHANNELS", 3)
     names = [f"{queue}-{number}" for number in range(12)]
 
     def publish_to_every_sixth(first: int) -> None:

@@ -31,12 +31,12 @@ def queue(broker: RabbitMQBroker) -> str:
 
 
 def takes_urgent(broker: RabbitMQBroker, queue: str) -> bool:
-    return broker._request(control.places, queue)[topology.urgent(queue)][1] > 0
+    return broker._request(control.targets, queue)[topology.urgent(queue)][1] > 0
 
 
 def test_it_stays_while_a_consumer_is_busy_for_a_moment(broker, queue, monkeypatch) -> None:
     """Each end would count a return for the urgent events that are on their way."""
-    monkeypatch.setattr(subscription, "BUSY", 3600)
+    monkeypatch.setattr(subscription, "BUSY_TIMEOUT", 3600)
     broker.publish(queue, messages(1), 0, 30)
     consumer = Consumer(broker)
     consumer.take(queue, 1)

@@ -15,7 +15,7 @@ from tests.waiting import eventually
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.declaring import make
+from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.errors import UnknownQueue
 from postroom.operate.queue_names import check
 from postroom.operate.run_checks import declared_bounds, of_queues
@@ -62,9 +62,9 @@ def broker(url: str) -> Iterator[RabbitMQBroker]:
 @pytest.fixture
 def start(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], Consumer]]:
     """Starts a consumer that looks often for what it can bring back or free."""
-    monkeypatch.setattr(unroutable, "LOOK", 0.2)
-    monkeypatch.setattr(unroutable, "SETTLED", 0.1)
-    monkeypatch.setattr(unroutable, "RETRIED", 2.0)
+    monkeypatch.setattr(unroutable, "CHECK_INTERVAL", 0.2)
+    monkeypatch.setattr(unroutable, "START_DELAY", 0.1)
+    monkeypatch.setattr(unroutable, "DEAD_LETTER_RETRY", 2.0)
     started: list[Consumer] = []
 
     def consumer() -> Consumer:
@@ -160,7 +160,7 @@ def test_what_an_older_version_left_stuck_is_freed(
     eventually(lambda: broker.delayed() == MANY)  # those of "old" are stuck, and RabbitMQ does not count them
     waiting = messages(1)
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
-        exchange, key = delays.way_in("good", 2)
+        exchange, key = delays.route("good", 2)
         properties = pika.BasicProperties(message_id=waiting[0].id, delivery_mode=2)
         connection.channel().basic_publish(exchange, key, b"{}", properties)
     consumer = start()
@@ -177,14 +177,14 @@ def test_what_came_only_to_the_copies_while_rabbitmq_started_is_not_lost(
     """It hands out what is due before it has the bindings of all queues."""
     broker.publish("good", messages(1), 1, 30)
     eventually(lambda: broker.figures("good").ready == 1)
-    broker._request(lambda connection: make(connection, [unroutable.CAUGHT]))
+    broker._request(lambda connection: declare_all(connection, [unroutable.CAUGHT]))
     (only,) = messages(1)
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         channel.exchange_declare("starting", "fanout")
         channel.queue_bind(unroutable.CAUGHT.name, "starting")
         properties = pika.BasicProperties(message_id=only.id, delivery_mode=2)
-        channel.basic_publish("starting", delays.way_in("good", 1)[1], b"{}", properties)
+        channel.basic_publish("starting", delays.route("good", 1)[1], b"{}", properties)
     delete(url, exchanges=(delays.FREED.name,))
     consumer = start()
     consumer.subscribe("good", 10)
@@ -209,7 +209,7 @@ def test_a_program_may_end_while_it_frees_them(
     broker: RabbitMQBroker, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Python has nothing to complain about, and no copies pile up if no other program goes on."""
-    monkeypatch.setattr(unroutable, "SETTLED", 0.01)
+    monkeypatch.setattr(unroutable, "START_DELAY", 0.01)
     broker.publish("good", messages(1), 1, 30)
     eventually(lambda: broker.figures("good").ready == 1)
     delete(url, exchanges=(delays.FREED.name,))

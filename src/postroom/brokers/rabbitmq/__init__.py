@@ -1,10 +1,10 @@
-"""RabbitMQ: quorum queues, publisher confirms, one node or a cluster.
+"""The RabbitMQ broker: quorum queues and publisher confirms, on one node or a cluster.
 
-``broker`` has what ``brokers.base`` asks for. Publishing: ``publisher`` hands messages from any thread to ``sender``,
-which has the connection. ``requests`` do the same and wait for replies. Consuming: a ``session`` has a
-``subscription`` to each queue, and publishes retries and dead letters by ``republish``. ``topology`` names all
-exchanges and queues, ``messages`` reads and writes AMQP's properties, and ``control`` answers the commands.
-``delays`` has the queues in which delayed events wait, and ``unroutable`` brings back those whose queue was missing.
-``dead_letters`` and ``delayed_events`` go through events that wait, by ``browse``. Only ``amqp`` knows
-the protocol; its ``names`` put the project's namespace before all names.
+- ``broker`` implements ``brokers.base``, and ``control`` serves the commands.
+- Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
+- Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
+- ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
+- ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
+- ``dead_letters`` and ``delayed_events`` inspect waiting events with ``browse``.
+- Only ``amqp`` knows the wire protocol. Its ``names`` adds the project's namespace to every name.
 """

@@ -1,4 +1,4 @@
-"""A broker's URL, taken apart: which hosts, which virtual host, whose login, and whether by TLS."""
+"""Parses a broker URL into hosts, virtual host, login and TLS options."""
 
 import ssl
 from pathlib import Path
@@ -17,8 +17,7 @@ HEARTBEAT: Final = 15  # seconds; silence is noticed within twice that
 
 
 class Address(Struct, frozen=True):
-    """Where the broker is. ``tls`` is None for plain TCP, else the options of the URL; ``heartbeat`` in seconds.
-    ``namespace``: see ``amqp.names``."""
+    """A parsed broker URL. ``tls`` is None for plain TCP, and otherwise has the URL's options."""
 
     hosts: tuple[tuple[str, int], ...]
     user: str
@@ -29,21 +28,19 @@ class Address(Struct, frozen=True):
 
 
 def parse(url: str) -> Address:
-    """``amqp://user@host1,host2:5673/vhost`` or ``amqps://…?cafile=/etc/ca.pem``.
+    """Parses ``amqp://user@host1,host2:5673/vhost`` or ``amqps://…?cafile=/etc/ca.pem``. Raises SettingsError.
 
-    The virtual host is ``/`` where the URL names none. ``?heartbeat=`` sets the seconds between heartbeats (15 by
-    default, 1 to 600; https://www.rabbitmq.com/docs/uri-query-parameters). ``?namespace=`` is the setting of this
-    name. Options of ``amqps``: ``cafile``
-    (instead of the system's authorities), ``certfile`` and ``keyfile`` (this client's own certificate),
+    The default virtual host is ``/``. ``heartbeat`` is the heartbeat interval in seconds (1 to 600;
+    https://www.rabbitmq.com/docs/uri-query-parameters), and ``namespace`` is the setting of that name. ``amqps`` also
+    takes ``cafile`` (replaces the system's CAs), ``certfile`` and ``keyfile`` (a client certificate) and
     ``verify=none``.
-    Raises SettingsError.
     """
     parts = split(url)
     if parts.scheme not in PORTS:
         raise SettingsError("the broker URL must begin with amqp:// or amqps://, with both slashes")
     hosts = []
-    for place in parts.hosts.split(","):
-        host = host_and_port(place, PORTS[parts.scheme])
+    for text in parts.hosts.split(","):
+        host = host_and_port(text, PORTS[parts.scheme])
         if host is None:
             raise SettingsError(f"the broker URL {masked(url)!r} names no host: write amqp://user@host:5672/vhost")
         hosts.append(host)
@@ -72,35 +69,33 @@ def parse(url: str) -> Address:
 
 
 def password(url: str, secrets: str | None) -> str:
-    """The password for ``url``: from the secrets file if there is one, else from the URL, else ``guest``.
-
-    It is read again for each connection, so that a new password is used. Raises SettingsError.
-    """
+    """Returns the password from the secrets file if there is one, else from the URL, else ``guest``. It is read again
+    for each connection, so that a changed password takes effect. Raises SettingsError."""
     if secrets is None:
         return split(url).password or "guest"
     return secrets_file.password(secrets, "rabbitmq_password")
 
 
-def host_and_port(place: str, default_port: int) -> tuple[str, int] | None:
-    """``host``, ``host:port`` or ``[IPv6]:port`` taken apart; None where it is none of them."""
-    host, port = place, ""
-    if place.startswith("["):  # an IPv6 address
-        host, _, rest = place[1:].partition("]")
+def host_and_port(text: str, default_port: int) -> tuple[str, int] | None:
+    """Parses ``host``, ``host:port`` or ``[IPv6]:port``. Returns None for anything else."""
+    host, port = text, ""
+    if text.startswith("["):  # an IPv6 address
+        host, _, rest = text[1:].partition("]")
         port = rest.removeprefix(":")
-    elif ":" in place:
-        host, _, port = place.partition(":")
+    elif ":" in text:
+        host, _, port = text.partition(":")
     if not host or not (port == "" or (port.isascii() and port.isdigit() and 0 < int(port) < 65536)):
         return None
     return host, int(port) if port else default_port
 
 
 def tls_context(options: dict[str, str]) -> ssl.SSLContext:
-    """A context that verifies the broker's certificate and name. Made for each connection, so that renewed
-    certificates are used. Raises SettingsError where a file cannot be read."""
+    """Returns a context that verifies the broker's certificate and host name, unless ``verify=none``. Each connection
+    gets a new one, so that renewed certificates take effect. Raises SettingsError if a file cannot be read."""
     try:
         context = ssl.create_default_context(cafile=options.get("cafile"))
-        # Python 3.13 and newer set this flag. It refuses certificates that do not name the key of their authority, as
-        # RabbitMQ's own TLS guide makes them.
+        # Python 3.13 and newer set this flag. It rejects certificates without an authority key identifier, such as
+        # those that RabbitMQ's own TLS guide creates.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if "certfile" in options:
             context.load_cert_chain(options["certfile"], options.get("keyfile"))

@@ -6,20 +6,18 @@ from typing import Any
 
 
 class Background:
-    """Keeps its tasks until they are done. An exception in one is a bug, and goes to the loop's exception handler."""
+    """Holds tasks until they finish. An exception in a task is a bug, and goes to the loop's exception handler."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs it until it ends, or until ``cancel``."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
 
     def cancel(self) -> None:
-        """Cancels all tasks."""
         for task in list(self._tasks):
             task.cancel()
 

@@ -1,4 +1,4 @@
-"""The broker on RabbitMQ: see ``brokers.base.Broker``."""
+"""The implementation of ``brokers.base.Broker`` for RabbitMQ."""
 
 import asyncio
 import logging
@@ -34,7 +34,7 @@ from postroom.wire.reply import Reply
 
 from . import address, browse, cancelled, control, dead_letters, delayed_events, delays, notices, streams, topology
 from .amqp.connection import Connection
-from .connecting import Suits, connect
+from .connecting import NodeCheck, connect
 from .publisher import Publisher
 from .requests import Requests
 from .sender import Sender
@@ -49,26 +49,23 @@ Ts = TypeVarTuple("Ts")
 
 _management_log = logging.getLogger("postroom.management")
 
-SAMPLED_EVERY = 5.0
+SAMPLE_INTERVAL = 5.0
 """Seconds between the samples of RabbitMQ's management API."""
 
-UNASKED = 30.0
-"""Seconds in which the management API is not asked again after it has failed."""
+MANAGEMENT_RETRY_DELAY = 30.0
+"""Seconds before the management API is tried again after a failure."""
 
-CANCELLED_WITHIN = 5.0
-"""Seconds for the entry that says that an event is cancelled."""
+CANCEL_TIMEOUT = 5.0
+"""Seconds to wait for the publisher confirm of an entry in the stream of cancelled events."""
 
 
 class RabbitMQBroker(Broker):
-    """See ``brokers.base.Broker``.
+    """The broker at ``url`` (see ``address.parse``). Raises SettingsError if the URL is malformed. ``program`` is
+    shown in RabbitMQ's list of connections.
 
-    ``url``: ``amqp://user@host1,host2:5672/vhost`` or ``amqps://…``. The password is read for each
-    connection, as ``address.password`` says. ``program``: the name of this program in RabbitMQ's list of connections.
-    Raises SettingsError for a malformed URL.
-
-    Where this broker cannot tell: ``queues`` is empty, ``figures`` have no ``in_hand``, ``delayed``, ``oldest`` and
-    ``rate``, and ``purge`` leaves delayed events. With ``management``, the URL of the management API, there are
-    names, ``in_hand`` and ``rate``. Delays are whole seconds, rounded up, of 388 days at most.
+    AMQP has limits: ``queues`` is empty, ``figures`` lack ``in_hand``, ``delayed``, ``oldest`` and ``rate``, and
+    ``purge`` leaves delayed events. ``management``, the URL of the management API, adds the queue names, ``in_hand``
+    and ``rate``. Delays are rounded up to whole seconds, and can be 388 days at most.
     """
 
     sees_inside = False
@@ -86,12 +83,12 @@ class RabbitMQBroker(Broker):
         )
         self._requests = Requests(lambda: self._connect("requests"))
         self._declared: set[str] = set()
-        """What is known to be declared as it should be."""
+        """The names whose declarations have been verified."""
         self._management: Management | None = None
         self._ask_management_after = 0.0  # by the monotonic clock
-        self._management_failed = ""  # what was logged when it failed last; empty: it has answered since
+        self._management_failed = ""  # the last logged error; empty once the API answers again
         if management is not None:
-            from . import management as api  # who only publishes does not pay for an HTTP client
+            from . import management as api  # late, so that publishers do not import an HTTP client
 
             self._management = api.Management(management, self._address, url, secrets)
 
@@ -106,7 +103,7 @@ class RabbitMQBroker(Broker):
         self._requests.request(queue, message, timeout, reply)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
-        from .session import RabbitMQSession  # who only publishes needs none of these late imports
+        from .session import RabbitMQSession  # late, because publishers do not need it
 
         return RabbitMQSession(loop, listener, name, self._connect)
 
@@ -120,14 +117,14 @@ class RabbitMQBroker(Broker):
         return streams.RabbitMQStreamReader(stream, streams.moment(age) if start is None else start, self._connect)
 
     def queues(self) -> list[str]:
-        return self._managed(lambda management: management.queues()) or []
+        return self._ask_management(lambda management: management.queues()) or []
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        """The management API's numbers are up to 5 seconds old. It is asked for all queues together."""
-        samples = self._managed(lambda management: management.samples()) or {}
+        """Fetches the management API's samples, which are up to 5 seconds old, once for all queues."""
+        samples = self._ask_management(lambda management: management.samples()) or {}
         answers: dict[str, Figures | BrokerError] = {}
-        if samples and age >= SAMPLED_EVERY:
-            paused = self._managed(lambda management: management.paused()) or set()
+        if samples and age >= SAMPLE_INTERVAL:
+            paused = self._ask_management(lambda management: management.paused()) or set()
             for queue in queues:
                 if (known := control.sampled(samples, queue, queue in paused)) is not None:
                     answers[queue] = known
@@ -140,12 +137,11 @@ class RabbitMQBroker(Broker):
         return {queue: answers[queue] for queue in queues}
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Takes the permission to write to the exchange ``postroom.control``. Raises MissingQueue if an event of a
-        queue that does not exist is to be cancelled."""
+        """Needs write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""
         self._request(notices.ask, question, seconds, take)
 
     def delayed(self, age: float = 0.0) -> int:
-        if age >= SAMPLED_EVERY and (samples := self._managed(lambda management: management.samples())):
+        if age >= SAMPLE_INTERVAL and (samples := self._ask_management(lambda management: management.samples())):
             return sum(sample.ready or 0 for name, sample in samples.items() if name.startswith(delays.LADDER))
         return self._request(delays.count)
 
@@ -153,15 +149,14 @@ class RabbitMQBroker(Broker):
         return self._request(delayed_events.without_queue)
 
     def peek(self, queue: str, limit: int) -> list[Message]:
-        """Hides the events from consumers for that moment, and RabbitMQ counts a return for each."""
+        """Consumers cannot get the events during the call, and RabbitMQ counts a redelivery for each."""
         return self._request(browse.peek, queue, limit)
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        """As ``Broker.peek_delayed``."""
         return self._request(delayed_events.delayed, queue)[:limit]
 
     def find(self, queue: str, event_id: str) -> Found | None:
-        """Looks among the delayed events and the dead letters."""
+        """Searches only the delayed events and the dead letters."""
         delayed = self._request(delayed_events.delayed, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
@@ -171,8 +166,8 @@ class RabbitMQBroker(Broker):
         return None if letter is None else Found(EventState.DEAD, letter.headers)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Looks among the delayed events, and asks the consumers. If none has the event, they delete it when it
-        arrives. Takes the permissions to read the delay queues, and to write to ``postroom.control``."""
+        """Searches the delayed events, then asks the consumers. If none has the event, they delete it when it
+        arrives. Needs read permission on the delay queues and write permission on ``postroom.control``."""
         if self._request(delayed_events.cancel_delayed, queue, event_id):
             return True
         try:
@@ -182,14 +177,13 @@ class RabbitMQBroker(Broker):
         if answer is None:
             message = cancelled.entry(cancelled.CancelledEvent(queue, event_id))
             try:
-                self.publish(CANCELLED, [message], 0, CANCELLED_WITHIN)
+                self.publish(CANCELLED, [message], 0, CANCEL_TIMEOUT)
             except PublishError as error:
                 raise BrokerError(f"{queue} {event_id} is not cancelled, and may run: {error}") from error
             self._request(notices.publish_cancelled, queue, event_id)
         return answer
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
-        """As ``Broker.make_due``."""
         return self._request(delayed_events.make_due, queue, which)
 
     def purge(self, queue: str) -> int:
@@ -206,7 +200,7 @@ class RabbitMQBroker(Broker):
         return self._request(dead_letters.sweep, queue, judge)
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        """Of delayed events that are retries it is not known how long they have waited: they wait again."""
+        """A delayed retry does not record when its delay began, so it gets the longest delay that may be left."""
         self._request(control.move_out, queue, receive)
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
@@ -230,15 +224,14 @@ class RabbitMQBroker(Broker):
         self._publisher.close()
         self._requests.close()
 
-    def _managed(self, ask: "Callable[[Management], T]") -> T | None:
-        """What the management API answers. None where there is none, and while it does not answer: AMQP alone must do
-        then, as without it."""
+    def _ask_management(self, ask: "Callable[[Management], T]") -> T | None:
+        """Calls ``ask`` with the management API. Returns None if the API is not configured or is unavailable."""
         if self._management is None or time.monotonic() < self._ask_management_after:
             return None
         try:
             answer = ask(self._management)
         except BrokerError as error:
-            self._ask_management_after = time.monotonic() + UNASKED
+            self._ask_management_after = time.monotonic() + MANAGEMENT_RETRY_DELAY
             if str(error) != self._management_failed:
                 self._management_failed = str(error)
                 _management_log.warning("%s; going on with what AMQP tells", error)
@@ -251,6 +244,6 @@ class RabbitMQBroker(Broker):
     def _request(self, work: Callable[[Connection, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
         return control.run(lambda: self._connect("control"), lambda connection: work(connection, *arguments))
 
-    async def _connect(self, role: str, suits: Suits | None = None) -> Connection:
+    async def _connect(self, role: str, check_node: NodeCheck | None = None) -> Connection:
         password = address.password(self._url, self._secrets)
-        return await connect(self._address, password, f"{self._name} {role}", suits)
+        return await connect(self._address, password, f"{self._name} {role}", check_node)

@@ -1,8 +1,5 @@
-"""Going through what waits in one of RabbitMQ's queues.
-
-RabbitMQ has no cursor for this. So a consumer takes the events, and what it does not acknowledge returns, in order,
-when its channel is closed.
-"""
+"""Browses the events that wait in a RabbitMQ queue. RabbitMQ has no cursor for this, so a consumer receives the
+events, and closing its channel requeues the unacknowledged ones in order."""
 
 import asyncio
 import time
@@ -21,28 +18,28 @@ from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
 from .amqp.frames import Delivered
 from .confirms import ConfirmChannel
 
-HANDFUL: Final = 2_000  # events that one consumer holds
-PAGE: Final = 500  # events that are judged at once
-SILENCE: Final = 1.0  # seconds without an event after which there are probably no more
-STANDSTILL: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
-TURN: Final = 10.0  # seconds to wait for another program that goes through the same queue
-AGAIN: Final = 0.2
-LOCKED: Final = 405
-CONFIRMED_WITHIN: Final = 30.0  # seconds for the copies of a page
+PREFETCH: Final = 2_000
+PAGE_SIZE: Final = 500  # events that are judged at once
+IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which there are probably no more
+STALL_TIMEOUT: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
+LOCK_TIMEOUT: Final = 10.0  # seconds to wait for another program that goes through the same queue
+LOCK_RETRY_INTERVAL: Final = 0.2
+RESOURCE_LOCKED: Final = 405
+CONFIRM_TIMEOUT: Final = 30.0  # seconds for the copies of a page
 
 OFFSET: Final = "x-stream-offset"
 Start = int | str | datetime
 
 Judge = Callable[[list[tuple[str, Message]]], Awaitable[Sequence[SweepAction]]]
-"""Gets events, each with its routing key, and says what becomes of them. If it does not say so of all, the visit
-is over, and the others are kept."""
+"""Receives a page of routing keys and events, and returns an action for each. Returning fewer actions ends the visit,
+and keeps the remaining events."""
 
 Copy = Callable[[str, Message], Coroutine[Any, Any, None]]
-"""Publishes a copy of an event, which had this routing key. Returns when it is confirmed."""
+"""Publishes a copy of an event, given its routing key, and waits for the publisher confirm."""
 
 
 class Browser:
-    """Takes events from a queue or a stream, and holds at most ``held`` of them unacknowledged."""
+    """A consumer that reads a queue or a stream page by page."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
@@ -53,12 +50,12 @@ class Browser:
 
     @classmethod
     async def on(
-        cls, connection: Connection, queue: str, held: int, start: Start | None = None, no_ack: bool = False
+        cls, connection: Connection, queue: str, prefetch: int, start: Start | None = None, no_ack: bool = False
     ) -> "Browser":
-        """``start``: where in a stream. With ``no_ack`` all is acknowledged already. Raises BrokerError."""
+        """Subscribes to the queue. ``start`` is a position in a stream. Raises BrokerError."""
         channel = await connection.channel()
         browser = cls(channel)
-        await channel.call("basic_qos", prefetch_count=held)
+        await channel.call("basic_qos", prefetch_count=prefetch)
         arguments = {} if start is None else {OFFSET: start}
         await channel.call("basic_consume", queue=queue, consumer_tag="browse", no_ack=no_ack, arguments=arguments)
         return browser
@@ -71,63 +68,63 @@ class Browser:
         self._end = reason
         self._news.set()
 
-    async def page(self, most: int | None = None, silence: float | None = SILENCE) -> list[Delivered]:
-        """The next events, as soon as there is one; none after ``silence`` seconds. Raises ChannelClosed."""
+    async def page(self, limit: int | None = None, timeout: float | None = IDLE_TIMEOUT) -> list[Delivered]:
+        """Waits for deliveries and returns them, or an empty list after ``timeout`` seconds. Raises ChannelClosed."""
         if not self._arrived and self._end is None:
             self._news.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(silence):
+                async with asyncio.timeout(timeout):
                     await self._news.wait()
         if self._end is not None:
             raise self._end
-        taken, self._arrived = self._arrived[:most], self._arrived[most:] if most else []
+        taken, self._arrived = self._arrived[:limit], self._arrived[limit:] if limit else []
         return taken
 
     async def replace(self, tag: int, copied: Awaitable[None]) -> None:
-        """Acknowledges a held event when it has been ``copied``. Raises BrokerError."""
+        """Waits for ``copied``, then acknowledges the original. Raises BrokerError."""
         await copied
         if self.channel.open:
             self.channel.ack(tag)
 
     async def stop(self) -> None:
-        """Takes no more. Makes sure that RabbitMQ has all acknowledgements: see ``Channel.close``."""
+        """Cancels the consumer, which also ensures that RabbitMQ has all acknowledgements: see ``Channel.close``."""
         await self.channel.call("basic_cancel", consumer_tag="browse")
 
 
 async def visit(
     connection: Connection, queue: str, judge: Judge, copy: Copy | None = None, awaited: Collection[str] = ()
 ) -> None:
-    """Has ``judge`` decide about all events that are in the queue now, if there is one. What is kept returns at the
-    end, in its order. What is requeued is replaced by its ``copy``; without that, RabbitMQ moves it on as if it had
-    expired. ``awaited``: the ids of events that are still coming; the caller removes those that have come. Raises
+    """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. Kept events return to
+    the queue at the end, in order. A requeued event is replaced by its ``copy`` or, without that, dead-lettered as if
+    it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes them. Raises
     BrokerError.
 
-    One consumer could not hold them all: RabbitMQ counts no further than 65,535, and takes "no limit" for 2,000. And
-    on one channel it would look for each acknowledged event among all that are held.
+    It uses several channels. A prefetch cannot exceed 65,535, and RabbitMQ treats "no limit" as 2,000. Also, RabbitMQ
+    searches all unacknowledged events of a channel for each acknowledgement.
     """
     left, _ = await connection.counts(queue) or (0, 0)
     browsers: list[Browser] = []
-    held = HANDFUL  # by the latest of them
+    held = PREFETCH  # by the latest of them
     silence = 0.0
     while left > 0 or awaited:
-        if held == HANDFUL:
+        if held == PREFETCH:
             if browsers:
                 await browsers[-1].stop()
-            browsers.append(await Browser.on(connection, queue, HANDFUL))
+            browsers.append(await Browser.on(connection, queue, PREFETCH))
             held = 0
-        if page := await browsers[-1].page(min(PAGE, max(left, len(awaited)))):
+        if page := await browsers[-1].page(min(PAGE_SIZE, max(left, len(awaited)))):
             left -= len(page)
-            fates = await _settle(browsers[-1], page, judge, copy)
-            if len(fates) < len(page):
+            actions = await _settle(browsers[-1], page, judge, copy)
+            if len(actions) < len(page):
                 break
-            held += fates.count(SweepAction.KEEP)
+            held += actions.count(SweepAction.KEEP)
             silence = 0.0
             continue
-        silence += SILENCE
+        silence += IDLE_TIMEOUT
         ready, _ = await connection.counts(queue) or (0, 0)
         if not ready:
             break  # others took or purged some
-        if silence > STANDSTILL:
+        if silence > STALL_TIMEOUT:
             raise BrokerError(f"RabbitMQ has more events and has not handed one out for {silence:.0f} seconds")
     if browsers:
         await browsers[-1].stop()
@@ -140,72 +137,72 @@ async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: C
         (key.decode(errors="surrogateescape"), messages.decode(properties, body)[0])
         for _, properties, body, key in page
     ]
-    fates = await judge(events)
+    actions = await judge(events)
     if not browser.channel.open:
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
     copies = []
-    for (tag, *_), event, fate in zip(page, events, fates, strict=False):
-        if fate is SweepAction.DROP:
+    for (tag, *_), event, action in zip(page, events, actions, strict=False):
+        if action is SweepAction.DROP:
             browser.channel.ack(tag)
-        elif fate is SweepAction.REQUEUE and copy is not None:
+        elif action is SweepAction.REQUEUE and copy is not None:
             copies.append(browser.replace(tag, copy(*event)))
-        elif fate is SweepAction.REQUEUE:
+        elif action is SweepAction.REQUEUE:
             browser.channel.reject(tag)
     await confirmed(copies)
-    return fates
+    return actions
 
 
 async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
-    """Publishes all at the same time. Raises BrokerError unless all are confirmed."""
+    """Publishes the copies concurrently. Raises BrokerError unless all are confirmed."""
     try:
-        async with asyncio.timeout(CONFIRMED_WITHIN):
+        async with asyncio.timeout(CONFIRM_TIMEOUT):
             results = await asyncio.gather(*copies, return_exceptions=True)
     except TimeoutError:
-        raise BrokerError(f"RabbitMQ has not confirmed within {CONFIRMED_WITHIN:.0f} seconds") from None
+        raise BrokerError(f"RabbitMQ has not confirmed within {CONFIRM_TIMEOUT:.0f} seconds") from None
     for result in results:
         if result is not None:
             raise result
 
 
-async def turn(connection: Connection, queue: str, patience: float | None = None) -> bool:
-    """Waits until no other program looks through this queue, and keeps others from it until this connection ends: an
-    exclusive queue belongs to one connection. False if this account may not make it. Raises Taken."""
-    until = time.monotonic() + (TURN if patience is None else patience)
+async def lock(connection: Connection, queue: str, timeout: float | None = None) -> bool:
+    """Locks the queue against other browsing programs until this connection ends, by declaring an exclusive queue.
+    Returns False if this account may not declare it. Raises QueueLocked if the lock is not free in time."""
+    until = time.monotonic() + (LOCK_TIMEOUT if timeout is None else timeout)
     waited = False
     while True:
         channel = await connection.channel()
         try:
-            await channel.call("queue_declare", queue=topology.sweeping(queue), exclusive=True, auto_delete=True)
+            await channel.call("queue_declare", queue=topology.lock_queue(queue), exclusive=True, auto_delete=True)
             if waited:
-                await asyncio.sleep(AGAIN)  # the letters return a moment after the other program has ended
+                await asyncio.sleep(LOCK_RETRY_INTERVAL)  # until RabbitMQ has requeued the other program's events
             return True
         except NotPermitted:
             return False
         except ChannelClosed as error:
-            if error.code != LOCKED:
+            if error.code != RESOURCE_LOCKED:
                 raise
             if time.monotonic() > until:
-                raise Taken(queue) from error
+                raise QueueLocked(queue) from error
         waited = True
-        await asyncio.sleep(AGAIN)
+        await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
 
-class Taken(BrokerError):
-    """Another program looks through this queue."""
+class QueueLocked(BrokerError):
+    """Another program is browsing this queue."""
 
     def __init__(self, queue: str) -> None:
         super().__init__(f"another program is looking at the dead letters of {queue!r}: try again when it is done")
 
 
 async def peek(connection: Connection, queue: str, limit: int) -> list[Message]:
-    """As ``Broker.peek``. Raises MissingQueue."""
+    """Implements ``Broker.peek``. Raises MissingQueue."""
     await topology.counts(connection, queue)
     urgent = await _first(connection, topology.urgent(queue), limit)
     return urgent + await _first(connection, queue, limit - len(urgent))
 
 
 async def _first(connection: Connection, queue: str, limit: int) -> list[Message]:
-    """The first events in one of RabbitMQ's queues."""
+    """Returns the first ``limit`` events of a RabbitMQ queue, and leaves them in the queue."""
     ready, _ = await connection.counts(queue) or (0, 0)
     wanted = min(limit, ready, 65_535)
     if wanted <= 0:
@@ -216,7 +213,7 @@ async def _first(connection: Connection, queue: str, limit: int) -> list[Message
         taken += [(tag, messages.decode(properties, body)[0]) for tag, properties, body, _ in page]
     marked = [(tag, message) for tag, message in taken if h.marked(message.headers)]
     if marked:
-        # Their return would be counted against them, so copies replace them. If that is not possible, they return.
+        # A redelivery would count against a suspect, so a copy replaces it. If that fails, it is requeued.
         await browser.stop()  # or the copies would come here
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):

@@ -1,7 +1,7 @@
 """Events that were cancelled while they waited in their queues.
 
-RabbitMQ cannot delete a single message. So the ids of these events are in a stream. Consumers read it when they
-connect, hear of new ones through ``postroom.control``, and delete such an event when it arrives.
+RabbitMQ cannot delete a single message, so a stream records the ids of these events. Consumers read it when they
+connect, learn of new ids through ``postroom.control``, and delete such an event when it arrives.
 """
 
 import contextlib
@@ -20,20 +20,18 @@ from .amqp.connection import NotFound
 from .browse import Browser
 from .connecting import Connect
 
-MOST: Final = 100_000
-"""Events that a consumer remembers. If there are more, the oldest may run. So may those that were cancelled over 7
-days ago, if a consumer starts after that."""
-READ_WITHIN: Final = 5.0
-"""Seconds for the next entry, if there is one."""
-CLOCKS: Final = 3600.0
-"""Seconds by which those of publishers and broker may differ. Beyond a stream's end, RabbitMQ hands out nothing."""
-SILENCE: Final = 0.1
-"""Seconds in which entries may follow the newest one that RabbitMQ has named."""
+MAX_REMEMBERED: Final = 100_000
+"""How many cancelled events a consumer remembers. Beyond that, the oldest may run. So may an event that was cancelled
+more than 7 days before the consumer started."""
+READ_TIMEOUT: Final = 5.0
+"""Seconds to wait for an entry that is known to exist."""
+MAX_CLOCK_SKEW: Final = 3600.0
+"""Seconds by which the clocks of publishers and broker may differ. A reader that starts too late gets nothing."""
+IDLE_TIMEOUT: Final = 0.1
+"""Seconds to wait for more entries after the one that RabbitMQ reported as the newest."""
 
 
 class CancelledEvent(Struct, frozen=True):
-    """An event by its queue and id."""
-
     queue: str
     event: str
 
@@ -42,34 +40,30 @@ _decode = msgspec.json.Decoder(CancelledEvent).decode
 
 
 def entry(event: CancelledEvent) -> Message:
-    """The stream's entry for this event."""
     return Message(new_id(), msgspec.json.encode(event), {}, time.time())
 
 
 class CancelledEvents:
-    """Those that one consumer knows. ``connect``: makes a connection with this role."""
+    """The cancelled events that one consumer knows of."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
         self.known: dict[CancelledEvent, None] = {}  # the oldest first
 
     def add(self, event: CancelledEvent) -> None:
-        """This one was cancelled."""
         self.known[event] = None
-        if len(self.known) > MOST:
+        if len(self.known) > MAX_REMEMBERED:
             del self.known[next(iter(self.known))]
 
     async def read(self) -> None:
-        """Reads the stream, if there is one, through a connection of its own, because RabbitMQ may close that if the
-        stream is broken. Raises BrokerError."""
+        """Loads the stream, if it exists. Uses a separate connection, because RabbitMQ may close the connection if
+        the stream is broken. Raises BrokerError."""
         try:
             async with await self._connect("cancelled events", streams.has_replica(CANCELLED)) as connection:
                 newest = await streams.last(connection, CANCELLED)
                 if newest.message.published > time.time() - STREAM_RETENTION:
-                    start = streams.moment(
-                        STREAM_RETENTION + CLOCKS
-                    )  # earlier than that entry also where clocks differ
-                    browser = await Browser.on(connection, CANCELLED, streams.AT_ONCE, start)
+                    start = streams.moment(STREAM_RETENTION + MAX_CLOCK_SKEW)
+                    browser = await Browser.on(connection, CANCELLED, streams.PREFETCH, start)
                     await self._read_until(newest.offset, browser)
         except NotFound as error:
             if "inaccessible" in str(error):  # its node is down; else nothing was ever cancelled
@@ -77,10 +71,10 @@ class CancelledEvents:
 
     async def _read_until(self, offset: int, browser: Browser) -> None:
         taken = -1
-        while page := await browser.page(silence=READ_WITHIN if taken < offset else SILENCE):
+        while page := await browser.page(timeout=READ_TIMEOUT if taken < offset else IDLE_TIMEOUT):
             for each in streams.entries(browser, page):
                 taken = each.offset
                 with contextlib.suppress(msgspec.MsgspecError):  # the first one, or another program's
                     self.add(_decode(each.message.body))
         if taken < offset:
-            raise BrokerError(f"RabbitMQ has not handed out the stream {CANCELLED!r} within {READ_WITHIN:g} s")
+            raise BrokerError(f"RabbitMQ has not handed out the stream {CANCELLED!r} within {READ_TIMEOUT:g} s")

@@ -1,4 +1,4 @@
-"""A channel on which the broker confirms what is published, one by one or many at once, in any order."""
+"""A channel with publisher confirms. RabbitMQ confirms messages singly or several at once, in any order."""
 
 import asyncio
 import enum
@@ -19,8 +19,8 @@ from .amqp import frames
 from .amqp.connection import Channel, ChannelClosed, Connection
 
 
-class Outcome(enum.Enum):
-    """What became of a publish."""
+class PublishResult(enum.Enum):
+    """The result of publishing one message."""
 
     CONFIRMED = "RabbitMQ has confirmed it"
     REFUSED = "RabbitMQ refused it: the queue is full or being deleted"
@@ -44,62 +44,63 @@ class Outgoing(Struct, eq=False):
 
 
 class _Copy(Outgoing, eq=False, kw_only=True):
-    outcome: asyncio.Future[Outcome]
+    outcome: asyncio.Future[PublishResult]
 
 
-def _resolve(copy: _Copy, outcome: Outcome) -> None:
+def _resolve(copy: _Copy, outcome: PublishResult) -> None:
     if not copy.outcome.done():
         copy.outcome.set_result(outcome)
 
 
 class ConfirmChannel:
-    """Publishes in order. ``settled`` is called exactly once for each message, on the loop's thread.
+    """Publishes messages in order, and calls ``settled`` exactly once for each, on the loop's thread.
 
-    Each queue gets a channel of its own: RabbitMQ stops a whole channel while one queue has no leader.
-    ``orphans`` counts messages that nobody waits for any more, which the sender does. ``lock`` is held while messages
-    are numbered and sent. ``end`` says why the channel was closed.
+    Each queue gets its own channel, because RabbitMQ stalls a whole channel while one of its queues has no leader.
+    The sender counts in ``orphans`` the unconfirmed messages whose publishers gave up. ``lock`` is held while
+    messages are numbered and sent. ``end`` says why the channel was closed.
     """
 
-    def __init__(self, channel: Channel, lock: Lock, settled: Callable[[Any, Outcome], None]) -> None:
+    def __init__(self, channel: Channel, lock: Lock, settled: Callable[[Any, PublishResult], None]) -> None:
         self.channel = channel
         self.lock = lock
         self.orphans = 0
         self._settled = settled
         self.end = "the connection was lost"
         self._next = 1
-        self._lowest = 1  # no tag below it is open
+        self._lowest = 1  # all delivery tags below it are settled
         self._open: dict[int, Outgoing] = {}
         self._method: tuple[str, str, bytes] = ("", "", b"")  # the latest exchange, key and frame for them
         channel.on_confirm, channel.on_return, channel.on_closed = self.resolve, self._on_return, self._on_closed
 
     @classmethod
     async def on(
-        cls, connection: Connection, lock: Lock | None = None, settled: Callable[[Any, Outcome], None] = _resolve
+        cls,
+        connection: Connection,
+        lock: Lock | None = None,
+        settled: Callable[[Any, PublishResult], None] = _resolve,
     ) -> "ConfirmChannel":
-        """A new channel of ``connection``. Raises BrokerError."""
+        """Opens a channel and enables publisher confirms. Raises BrokerError."""
         confirms = cls(await connection.channel(), lock or new_lock(), settled)
         await confirms.channel.call("confirm_select")
         return confirms
 
     @property
     def open(self) -> bool:
-        """It can publish."""
         return self.channel.open
 
     @property
     def idle(self) -> bool:
-        """Nothing is on its way."""
+        """Whether no message is waiting for its confirm."""
         return not self._open
 
     def refusal(self, batch: Sequence[Outgoing]) -> str:
-        """Why the broker would close the connection or the channel over one of these messages of a publisher; mostly
-        empty."""
+        """Returns an error text if RabbitMQ would close the channel or connection over a message's size, or ""."""
         connection = self.channel.connection
-        most = connection.max_properties - messages.FOR_RETRIES
-        if most < messages.MAX_PROPERTIES:  # else they fit: see ``messages.encode``
+        limit = connection.max_properties - messages.RETRY_RESERVE
+        if limit < messages.MAX_PROPERTIES:  # else they fit: see ``messages.encode``
             longest = max(len(message.properties) for message in batch)
-            if longest > most:
-                return f"{messages.too_long(longest, most)}, by frame_max in rabbitmq.conf"
+            if longest > limit:
+                return f"{messages.too_long(longest, limit)}, by frame_max in rabbitmq.conf"
         if connection.max_body is not None:
             largest = max(len(message.body) for message in batch)
             if largest > connection.max_body:
@@ -109,7 +110,7 @@ class ConfirmChannel:
     # Writing: any thread, with the lock
 
     def frames(self, batch: Sequence[Outgoing]) -> list[bytes]:
-        """The messages' frames, to be written at once and in order: they are numbered now."""
+        """Assigns delivery tags to the messages and returns their frames, which must be written at once, in order."""
         number, room = self.channel.number, self.channel.connection.max_frame - 8
         exchange, key, method = self._method
         pieces: list[bytes] = []
@@ -125,28 +126,27 @@ class ConfirmChannel:
         return pieces
 
     async def republish(self, message: Message, headers: Headers, exchange: str, key: str) -> None:
-        """Publishes a copy with these headers, in which long texts are cut to fit. Returns when RabbitMQ has
-        confirmed it: only then may the original be acknowledged. Raises BrokerError: TooLarge if it never will,
-        Refused if the queue is full."""
+        """Publishes a copy with these headers, truncating long texts to fit, and waits for the confirm. Only then may
+        the original be acknowledged. Raises TooLarge, Refused if the queue is full, or another BrokerError."""
         if not self.open:
             raise BrokerError(self.end)
-        most = self.channel.connection.max_body
-        if most is not None and len(message.body) > most:
-            raise TooLarge(_too_large(len(message.body), most))
+        limit = self.channel.connection.max_body
+        if limit is not None and len(message.body) > limit:
+            raise TooLarge(_too_large(len(message.body), limit))
         connection = self.channel.connection
         properties = messages.encode_shortened(message, headers, connection.max_properties)
         copy = _Copy(message.id, exchange, key, properties, message.body, outcome=connection.loop.create_future())
         with self.lock:
             connection.write(self.frames([copy]))
         outcome = await copy.outcome
-        if outcome is not Outcome.CONFIRMED:
-            raise (Refused if outcome is Outcome.REFUSED else BrokerError)(outcome.value)
+        if outcome is not PublishResult.CONFIRMED:
+            raise (Refused if outcome is PublishResult.REFUSED else BrokerError)(outcome.value)
 
     # Resolving: the loop's thread
 
     def resolve(self, tag: int, multiple: bool, positive: bool) -> None:
-        """The broker has confirmed a tag, or all up to it, or refused them."""
-        outcome = Outcome.CONFIRMED if positive else Outcome.REFUSED
+        """Handles an ack or nack for one delivery tag or, with ``multiple``, for all tags up to it."""
+        outcome = PublishResult.CONFIRMED if positive else PublishResult.REFUSED
         if not multiple:
             self._settle(tag, outcome)
             return
@@ -154,41 +154,41 @@ class ConfirmChannel:
             self._settle(each, outcome)
         self._lowest = max(self._lowest, tag + 1)
 
-    def _settle(self, tag: int, outcome: Outcome) -> None:
+    def _settle(self, tag: int, outcome: PublishResult) -> None:
         message = self._open.pop(tag, None)
         if message is not None:
-            self._settled(message, Outcome.RETURNED if message.returned else outcome)
+            self._settled(message, PublishResult.RETURNED if message.returned else outcome)
 
     def _on_return(self, method: Any, properties: bytes) -> None:
-        # A return names no tag. It precedes the confirm of its message, which will then mean "returned".
-        identity = messages.decode(properties, b"")[0].id
+        # A basic.return has no delivery tag. It precedes the message's confirm, which then means "unroutable".
+        event_id = messages.decode(properties, b"")[0].id
         for message in list(self._open.values()):
-            same = message.id == identity and message.key == method.routing_key
+            same = message.id == event_id and message.key == method.routing_key
             exchange = self.channel.connection.names.full(message.exchange)
             if same and exchange == method.exchange and not message.returned:
                 message.returned = True
                 return
 
     async def close(self) -> None:
-        """When it is idle."""
+        """Closes the channel, which must be idle."""
         with suppress(BrokerError):  # gone with its connection
             await self.channel.close()
 
     def _on_closed(self, reason: ChannelClosed) -> None:
         if reason.code:
             self.end = str(reason)
-        most = _LIMIT.search(self.end)
-        if most is not None:
-            self.channel.connection.max_body = int(most[1])
+        limit = _LIMIT.search(self.end)
+        if limit is not None:
+            self.channel.connection.max_body = int(limit[1])
         with self.lock:
             lost, self._open = self._open, {}
         for message in lost.values():
-            refused = most is not None and len(message.body) > int(most[1])
-            self._settled(message, Outcome.REFUSED if refused else Outcome.LOST)
+            refused = limit is not None and len(message.body) > int(limit[1])
+            self._settled(message, PublishResult.REFUSED if refused else PublishResult.LOST)
 
 
 _LIMIT = re.compile(r"message size \d+ is larger than .*max size (\d+)")
 
 
-def _too_large(size: int, most: int) -> str:
-    return f"a payload is {size:,} bytes, and RabbitMQ takes {most:,} at most, by max_message_size in rabbitmq.conf"
+def _too_large(size: int, limit: int) -> str:
+    return f"a payload is {size:,} bytes, and RabbitMQ takes {limit:,} at most, by max_message_size in rabbitmq.conf"

@@ -22,70 +22,67 @@ log = logging.getLogger("postroom.rabbitmq")
 
 CONNECT_TIMEOUT: Final = 5.0  # for TCP and TLS
 NOT_ALLOWED: Final = 530
-# What a node says that has no replica of a stream, or a broken one; 0: it has closed the connection.
-ELSEWHERE: Final = (406, 541, 0)
-ROUNDS: Final = 5  # a load balancer leads to another node each time
-LONGEST_PAUSE: Final = 4.0  # work goes on within 5 s of a broker's return; the jitter spreads a fleet
+# Reply codes of a node whose replica of a stream is missing or broken. 0: the node closed the connection.
+NO_REPLICA_CODES: Final = (406, 541, 0)
+MAX_ROUNDS: Final = 5  # a load balancer leads to another node each time
+MAX_BACKOFF: Final = 4.0  # work goes on within 5 s of a broker's return; the jitter spreads a fleet
 
 
 class CannotConnect(BrokerError):
-    """No connection was made. ``permanent`` when trying again will not help."""
+    """Connecting failed. ``permanent`` is true if retrying will not help."""
 
     def __init__(self, message: str, permanent: bool) -> None:
         super().__init__(message)
         self.permanent = permanent
 
 
-class Unsuited(CannotConnect):
-    """This node cannot do what the connection is for, and another one may."""
+class UnsuitableNode(CannotConnect):
+    """This node failed the caller's check, but another node may pass it."""
 
 
-Suits = Callable[[Connection], Awaitable[None]]
-"""Raises BrokerError if the node cannot do what a new connection to it is for."""
+NodeCheck = Callable[[Connection], Awaitable[None]]
+"""Checks a new connection, and raises BrokerError if its node cannot serve the caller's purpose."""
 
 
 class Connect(Protocol):
-    """``connect``, with address and password."""
+    """Opens a connection to the configured broker. ``role`` becomes part of the connection's name."""
 
-    def __call__(self, role: str, suits: Suits | None = None) -> Awaitable[Connection]: ...
+    def __call__(self, role: str, check_node: NodeCheck | None = None) -> Awaitable[Connection]: ...
 
 
-def pauses(longest: float = LONGEST_PAUSE) -> Iterator[float]:
-    """Seconds to wait before each further attempt: exponential, with full jitter, the first below a second."""
+def backoffs(limit: float = MAX_BACKOFF) -> Iterator[float]:
+    """Yields the backoff before each retry, in seconds: exponential with full jitter, starting below a second."""
     for failures in itertools.count(1):
-        yield backoff(failures, 0.5, random.random(), longest)
+        yield backoff(failures, 0.5, random.random(), limit)
 
 
-async def connect(address: Address, password: str, name: str, suits: Suits | None = None) -> Connection:
-    """A connection to the first host that accepts one, in random order. ``name`` is shown in RabbitMQ's list of
-    connections. With ``suits``, the first that suits.
-
-    Raises CannotConnect, or SettingsError where a TLS file cannot be read.
-    """
+async def connect(address: Address, password: str, name: str, check_node: NodeCheck | None = None) -> Connection:
+    """Tries the hosts in random order, and returns the first connection that passes ``check_node``. ``name`` is shown
+    in RabbitMQ's list of connections. Raises CannotConnect, or SettingsError for an unreadable TLS file."""
     failures: dict[str, CannotConnect] = {}
-    places = random.sample(address.hosts, len(address.hosts))
-    for _ in range(1 if suits is None else ROUNDS):
-        for host, port in list(places):
+    endpoints = random.sample(address.hosts, len(address.hosts))
+    for _ in range(1 if check_node is None else MAX_ROUNDS):
+        for host, port in list(endpoints):
             try:
-                return await reach(host, port, address, (password, name), suits)
+                return await reach(host, port, address, (password, name), check_node)
             except CannotConnect as failure:
                 failures[f"{host}:{port}"] = failure
-                if not isinstance(failure, Unsuited):
-                    places.remove((host, port))
-    sentence = "; ".join(f"RabbitMQ at {place}: {failure}" for place, failure in failures.items())
-    raise CannotConnect(f"cannot connect to {sentence}", all(failure.permanent for failure in failures.values()))
+                if not isinstance(failure, UnsuitableNode):
+                    endpoints.remove((host, port))
+    reason = "; ".join(f"RabbitMQ at {endpoint}: {failure}" for endpoint, failure in failures.items())
+    raise CannotConnect(f"cannot connect to {reason}", all(failure.permanent for failure in failures.values()))
 
 
 async def reach(
-    host: str, port: int, address: Address, login: tuple[str, str] | None = None, suits: Suits | None = None
+    host: str, port: int, address: Address, login: tuple[str, str] | None = None, check_node: NodeCheck | None = None
 ) -> Connection:
-    """A connection to this host, by the first of its addresses that works. ``login``: the password, and the name of
-    the connection. Without it, this knows the broker's version, and can do nothing else. Raises as ``connect``."""
+    """Connects to one host, trying each of its IP addresses. ``login`` is the password and the connection's name.
+    Without it, the connection can only report the broker's version. Raises the same errors as ``connect``."""
     context = None if address.tls is None else tls_context(address.tls)
     for numeric in await _resolve(host, port):
         try:
             connection = await _attempt((numeric, port), host, context, address, login)
-            return connection if suits is None else await _suited(connection, suits)
+            return connection if check_node is None else await _checked(connection, check_node)
         except CannotConnect as failure:
             if failure.permanent:
                 raise
@@ -93,14 +90,14 @@ async def reach(
     raise last
 
 
-async def _suited(connection: Connection, suits: Suits) -> Connection:
-    """Raises Unsuited where another node may do better, or what ``suits`` raises."""
+async def _checked(connection: Connection, check_node: NodeCheck) -> Connection:
+    """Runs the check, and closes the connection if it fails. Raises UnsuitableNode if another node may pass."""
     try:
-        await suits(connection)
+        await check_node(connection)
     except BaseException as error:
         await connection.close()
-        if isinstance(error, ChannelClosed) and error.code in ELSEWHERE:
-            raise Unsuited(str(error), permanent=False) from error
+        if isinstance(error, ChannelClosed) and error.code in NO_REPLICA_CODES:
+            raise UnsuitableNode(str(error), permanent=False) from error
         if isinstance(error, NoAnswer):
             raise CannotConnect(str(error), permanent=False) from error
         raise
@@ -108,7 +105,7 @@ async def _suited(connection: Connection, suits: Suits) -> Connection:
 
 
 async def _resolve(host: str, port: int) -> list[str]:
-    """The host's addresses. Asked in a daemon thread: a name server that is silent must not delay an exit."""
+    """Returns the host's IP addresses. Uses a daemon thread, so that a slow name server cannot delay an exit."""
     answer: Future[list[Any]] = Future()
     answer.set_running_or_notify_cancel()  # the thread cannot be stopped
 
@@ -132,25 +129,25 @@ _NO_SUCH_HOST = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NON
 
 
 async def _attempt(
-    place: tuple[str, int],
+    endpoint: tuple[str, int],
     host: str,
     context: ssl.SSLContext | None,
     address: Address,
     login: tuple[str, str] | None,
 ) -> Connection:
-    """Raises CannotConnect."""
+    """Connects to one IP address, and logs in if ``login`` is given. Raises CannotConnect."""
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT):
-            sock = await _open_socket(place, host, context)
+            sock = await _open_socket(endpoint, host, context)
     except TimeoutError:
         raise CannotConnect(f"no answer within {CONNECT_TIMEOUT:.0f} seconds", permanent=False) from None
     except ssl.SSLCertVerificationError as error:
-        sentence = f"its certificate is not trusted ({error.verify_message})"
-        raise CannotConnect(sentence, permanent=True) from error
+        reason = f"its certificate is not trusted ({error.verify_message})"
+        raise CannotConnect(reason, permanent=True) from error
     except OSError as error:
-        # asyncio puts a sentence of its own in the place of the system's.
-        sentence = os.strerror(error.errno) if error.errno and not isinstance(error, ssl.SSLError) else str(error)
-        raise CannotConnect(sentence, permanent=False) from error
+        # asyncio replaces the system's error message with its own.
+        reason = os.strerror(error.errno) if error.errno and not isinstance(error, ssl.SSLError) else str(error)
+        raise CannotConnect(reason, permanent=False) from error
     connection = Connection(asyncio.get_running_loop(), sock)
     try:
         await connection.greet()
@@ -168,8 +165,7 @@ async def _attempt(
 
 
 async def _open_socket(address: tuple[str, int], name: str, context: ssl.SSLContext | None) -> socket.socket:
-    """A socket that is connected to a numeric address, and has done its TLS handshake with the host ``name``. Raises
-    OSError."""
+    """Connects a socket to an IP address. With ``context``, does the TLS handshake for ``name``. Raises OSError."""
     loop = asyncio.get_running_loop()
     sock = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
     try:
@@ -196,9 +192,9 @@ async def _shake_hands(sock: ssl.SSLSocket) -> None:
 
 def _refusal(error: ChannelClosed, address: Address) -> CannotConnect:
     if isinstance(error, NotPermitted):
-        sentence = f"the login of user {address.user!r} was refused: check user and password"
-        return CannotConnect(sentence, permanent=True)
+        reason = f"the login of user {address.user!r} was refused: check user and password"
+        return CannotConnect(reason, permanent=True)
     if error.code == NOT_ALLOWED and "limit" not in str(error):
-        sentence = f"the virtual host {address.vhost!r} does not exist or user {address.user!r} may not use it"
-        return CannotConnect(sentence, permanent=True)
+        reason = f"the virtual host {address.vhost!r} does not exist or user {address.user!r} may not use it"
+        return CannotConnect(reason, permanent=True)
     return CannotConnect(str(error), permanent=False)

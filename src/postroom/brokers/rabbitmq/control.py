@@ -1,4 +1,4 @@
-"""Requests about queues, each on a connection of its own that lives as long as the request."""
+"""Administrative operations on queues. Each runs on a temporary connection."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-AT_ONCE: Final = 16
-"""Queues that are asked for their figures at the same time, on one connection."""
+MAX_CONCURRENT_COUNTS: Final = 16
+"""How many queues are counted concurrently on one connection."""
 
 
 def run(connect: Callable[[], Awaitable[Connection]], work: Callable[[Connection], Awaitable[T]]) -> T:
-    """Does ``work`` on a new connection and a new event loop: in this thread, or in another one if this thread
-    already runs an event loop. Raises BrokerError."""
+    """Runs ``work`` on a new connection and event loop, and returns its result. Uses another thread if this one
+    already runs a loop. Raises BrokerError."""
 
     async def connected() -> T:
         async with await connect() as connection:
@@ -43,8 +43,8 @@ def run(connect: Callable[[], Awaitable[Connection]], work: Callable[[Connection
 
 
 async def declare(connection: Connection, queue: str, keys: bool, declared: set[str]) -> None:
-    """Everything that publishers and workers of the queue need, so that their accounts need no right to declare. What
-    all queues share is declared only once: then ``declared`` has ``delays.DUE``."""
+    """Declares everything that the queue's publishers and workers need, so that their accounts need no configure
+    permission. The shared exchanges and queues are declared once: ``delays.DUE`` in ``declared`` records that."""
     if delays.DUE not in declared:
         await topology.declare_exchanges(connection)
         await topology.declare_control(connection)
@@ -56,18 +56,17 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await topology.declare_shards(connection, queue)
     else:
         await topology.declare_urgent(connection, queue)
-    await topology.main_queue(queue).exists(connection)  # fails for an account that has no rights here
+    await topology.main_queue(queue).exists(connection)  # fails for an account that has no permissions here
 
 
 async def all_figures(
     connection: Connection, queues: Sequence[str], declared: set[str]
 ) -> dict[str, Figures | BrokerError]:
-    """As ``Broker.all_figures``. ``declared``: queues whose declarations need no check. Adds those that it has
-    checked."""
-    turns = asyncio.Semaphore(AT_ONCE)
+    """Implements ``Broker.all_figures``. Verifies the declarations of queues not in ``declared``, and adds them."""
+    slots = asyncio.Semaphore(MAX_CONCURRENT_COUNTS)
 
     async def one(queue: str) -> Figures | BrokerError:
-        async with turns:
+        async with slots:
             try:
                 return await _ask(connection, queue, declared)
             except BrokerError as error:
@@ -77,11 +76,11 @@ async def all_figures(
 
 
 async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figures:
-    found = await places(connection, queue)
+    found = await targets(connection, queue)
     if queue not in declared:
         await topology.main_queue(queue).check(connection)
     letters = await connection.counts(topology.dead(queue))
-    if letters is not None:  # else somebody has deleted it, and the next dead letter makes it again
+    if letters is not None:  # else it was deleted, and the next dead letter creates it again
         found[topology.dead(queue)] = letters
         if queue not in declared:
             await topology.dead_queue(queue).check(connection)
@@ -90,7 +89,7 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
 
 
 def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figures | None:
-    """The queue's figures by samples of the management API. None if one is missing."""
+    """Returns the queue's figures from the management API's samples, or None if a sample is missing."""
     names = [queue, *topology.shards(queue)]
     own = {
         name: samples[name]
@@ -103,7 +102,7 @@ def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figure
 
 
 def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
-    """By the ready events and the consumers of each of RabbitMQ's queues that has a part of them."""
+    """Sums up a queue's figures. ``found`` has the ready events and consumers of each of its RabbitMQ queues."""
     ready = {name: ready for name, (ready, _) in found.items()}
     dead = ready.pop(topology.dead(queue), 0)
     return Figures(
@@ -117,9 +116,9 @@ def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> 
     )
 
 
-async def places(connection: Connection, queue: str) -> dict[str, tuple[int, int]]:
-    """Where its events wait, with the ready ones and the consumers of each place: first the queue itself, then its
-    shards, if they have keys, and where the urgent ones wait. Raises MissingQueue."""
+async def targets(connection: Connection, queue: str) -> dict[str, tuple[int, int]]:
+    """Returns the numbers of ready events and consumers for each RabbitMQ queue that holds events of ``queue``: the
+    main queue, then any shards, then any urgent queues. Raises MissingQueue."""
     found = {queue: await topology.counts(connection, queue)}
     names = [queue]
     if await topology.may_use(connection, topology.members(queue)):
@@ -133,14 +132,14 @@ async def places(connection: Connection, queue: str) -> dict[str, tuple[int, int
 
 
 async def purge(connection: Connection, queue: str) -> int:
-    """As ``Broker.purge``. Raises MissingQueue."""
-    names = await places(connection, queue)
+    """Implements ``Broker.purge``. Raises MissingQueue."""
+    names = await targets(connection, queue)
     async with await connection.channel() as channel:
         return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
 
 
 async def move_out(connection: Connection, queue: str, receive: MoveCallback) -> None:
-    """As ``Broker.move_out``, for what is there when it starts."""
+    """Implements ``Broker.move_out``, for the events that exist when it starts."""
 
     async def take(
         due: Callable[[str, Message], int | None], dead: bool, page: list[tuple[str, Message]]
@@ -151,9 +150,9 @@ async def move_out(connection: Connection, queue: str, receive: MoveCallback) ->
                 await asyncio.to_thread(receive, [event for _, event in group], delay, dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
-    for name in await places(connection, queue):
+    for name in await targets(connection, queue):
         await visit(connection, name, partial(take, lambda key, event: 0, False))
-    for level in range(delays.RUNGS):  # first what is due soon, or it would be in the queue before its turn
+    for level in range(delays.RUNGS):  # lowest first, or events could move into the queue unseen
         await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level), False))
     await visit(connection, delays.UNROUTABLE, partial(take, partial(due_in, queue, -1), False))
     await visit(connection, topology.dead(queue), partial(take, lambda key, event: 0, True))

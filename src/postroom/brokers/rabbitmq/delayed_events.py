@@ -1,4 +1,4 @@
-"""Finding delayed events of a queue among those of all queues: to show, cancel or hasten them."""
+"""Finds a queue's events in the shared delay queues, to list them, cancel them or make them due."""
 
 import time
 from collections import Counter, defaultdict
@@ -12,15 +12,15 @@ from postroom.wire.message import Message
 
 from . import delays, topology
 from .amqp.connection import Connection, NotPermitted
-from .browse import Judge, turn, visit
+from .browse import Judge, lock, visit
 from .confirms import ConfirmChannel
 
 
 async def delayed(
     connection: Connection, queue: str, which: Callable[[Message], bool] = lambda _: True
 ) -> list[tuple[float, Message]]:
-    """The delayed events for which ``which`` returns true, each with the seconds until it is due, the next one first.
-    A retry does not say when its wait began, so it may be due earlier."""
+    """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first. A
+    retry does not record when its delay began, so it may be due earlier."""
     found: dict[str, tuple[float, Message]] = {}
 
     def note(seconds: float, event: Message) -> SweepAction:
@@ -33,23 +33,23 @@ async def delayed(
 
 
 async def cancel_delayed(connection: Connection, queue: str, event_id: str) -> bool:
-    """Deletes this event if it is delayed."""
-    fates = await _visit_delayed(
+    """Deletes this event if it is delayed, and returns whether it was."""
+    actions = await _visit_delayed(
         connection, queue, lambda _, event: SweepAction.DROP if event.id == event_id else SweepAction.KEEP
     )
-    return SweepAction.DROP in fates
+    return SweepAction.DROP in actions
 
 
 async def make_due(connection: Connection, queue: str, which: Callable[[Message], bool]) -> int:
-    """As ``Broker.make_due``. We reject the events in each delay queue, and RabbitMQ moves them on as if they had
-    expired. So we need no copies, and a crash can neither lose nor double an event."""
+    """Implements ``Broker.make_due`` by rejecting the events in each delay queue. RabbitMQ dead-letters them as if
+    they had expired, so no copies are needed, and a crash can neither lose nor duplicate an event."""
     chosen: dict[str, int | None] = {}  # by id: the event's generation
 
     def decide(_: float, event: Message) -> SweepAction:
         generation = h.number(event.headers, h.GENERATION)
         if event.id not in chosen:
             chosen[event.id] = generation if which(event) else None
-        # With another generation, it has run meanwhile, and waits for its next attempt.
+        # An event with another generation has run meanwhile, and waits for its next attempt.
         return SweepAction.REQUEUE if chosen[event.id] == generation else SweepAction.KEEP
 
     await _visit_delayed(connection, queue, decide)
@@ -59,46 +59,46 @@ async def make_due(connection: Connection, queue: str, which: Callable[[Message]
 async def _visit_delayed(
     connection: Connection, queue: str, judge: Callable[[float, Message], SweepAction]
 ) -> set[SweepAction]:
-    """Calls ``judge`` with the seconds until each delayed event is due, and the event. Returns what it has returned.
-    Begins with the highest delay queue, because the events move down, and may be met twice. Ends with those that were
-    due when the queue was missing, or as soon as an event is dropped."""
-    coming: defaultdict[int, set[str]] = defaultdict(set)  # what moves on, by the next delay queue
-    fates: set[SweepAction] = set()
+    """Calls ``judge`` with the seconds until each delayed event is due, and the event. Returns the set of its
+    results. Starts at the highest delay queue, because events move down, and so may see an event twice. Visits
+    ``UNROUTABLE`` last, and stops as soon as an event is dropped."""
+    coming: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
+    actions: set[SweepAction] = set()
 
     async def decide(level: int, page: list[tuple[str, Message]]) -> list[SweepAction]:
         decided = []
         for key, event in page:
-            if SweepAction.DROP in fates:
+            if SweepAction.DROP in actions:
                 break
             seconds = due_in(queue, level, key, event)
-            fate = SweepAction.KEEP if seconds is None else judge(seconds, event)
-            decided.append(fate)
-            fates.add(fate)
+            action = SweepAction.KEEP if seconds is None else judge(seconds, event)
+            decided.append(action)
+            actions.add(action)
             coming[level].discard(event.id)
-            if fate is SweepAction.REQUEUE:
+            if action is SweepAction.REQUEUE:
                 coming[delays.next_level(key, level)].add(event.id)
         return decided
 
     try:
         for level in reversed(range(delays.RUNGS)):
             await visit(connection, delays.rung(level), partial(decide, level), awaited=coming[level])
-            if SweepAction.DROP in fates:
-                return fates
+            if SweepAction.DROP in actions:
+                return actions
         await visit_unroutable(connection, partial(decide, -1))
     except NotPermitted as error:
         raise Unsupported(
             f"this account may not read RabbitMQ's delay queues ({error}): give it the permission to read "
             r"postroom\.delay\..*"
         ) from error
-    return fates
+    return actions
 
 
 async def visit_unroutable(connection: Connection, judge: Judge) -> None:
-    """As ``visit``, for the events that were due when their queue was missing. They are requeued there. Raises
-    BrokerError, also if a queue is still missing."""
+    """Visits the events in ``UNROUTABLE``. Requeueing one publishes it to its own queue. Raises BrokerError, also if
+    that queue is still missing."""
     if not await delays.count_unroutable(connection):
         return
-    await turn(connection, delays.UNROUTABLE)
+    await lock(connection, delays.UNROUTABLE)
     confirms = await ConfirmChannel.on(connection)
     await visit(
         connection,
@@ -109,7 +109,6 @@ async def visit_unroutable(connection: Connection, judge: Judge) -> None:
 
 
 async def without_queue(connection: Connection) -> dict[str, int]:
-    """As ``Broker.without_queue``."""
     found: Counter[str] = Counter()
 
     async def count(page: list[tuple[str, Message]]) -> list[SweepAction]:
@@ -121,17 +120,14 @@ async def without_queue(connection: Connection) -> dict[str, int]:
 
 
 def queue_in(key: str) -> str:
-    """The queue of a delayed event with this routing key."""
-    return topology.queue_of(delays.goal(key))
+    """Returns the Postroom queue of a delayed event with this routing key."""
+    return topology.queue_of(delays.destination(key))
 
 
 def due_in(queue: str, level: int, key: str, message: Message) -> int | None:
-    """In how many seconds an event in this delay queue is due; None for one that goes to another queue. ``level`` is
-    -1 in ``UNROUTABLE``.
-
-    The event says when it was published, and its routing key how long it waits in all. A retry does not say when its
-    wait began, so it waits for the longest time that may be left.
-    """
+    """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
+    another queue. This follows from its publish time and the total delay in its routing key. A retry does not record
+    when its delay began, so it gets the longest time that may be left."""
     if queue_in(key) != queue:
         return None
     if level < 0:

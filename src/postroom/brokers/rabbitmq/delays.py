@@ -1,16 +1,16 @@
 """Delayed events wait in a ladder of 25 queues, which all queues share: one queue for each binary digit of the delay.
 
-Each rung is a topic exchange and a queue whose events expire after 2ⁿ seconds. An event's routing key begins with the
-digits of its delay, highest first. A rung's exchange looks at its own digit: 1 sends the event into the rung's queue,
-from which it expires into the next lower exchange, and 0 sends it straight there. Below the last rung the exchange
-``postroom.due`` knows each queue by the rest of the key. All events in one queue of the ladder wait equally long, so
-none is held up behind one that waits longer.
+Each rung is a topic exchange and a queue whose messages expire after 2ⁿ seconds. An event's routing key begins with
+the digits of its delay, highest first. A rung's exchange looks at its own digit: 1 routes the event into the rung's
+queue, which dead-letters it to the next lower exchange when it expires, and 0 routes it straight there. Below the
+last rung, the exchange ``postroom.due`` routes by the rest of the key, which is the queue's name. All events in a
+rung have the same TTL, so none is held up behind an event that waits longer.
 
-RabbitMQ keeps an expired event until a queue has taken it, and handles 32 at a time. So events that no queue takes
-would stop those of all other queues. Therefore ``postroom.due`` also sends the events of each queue that was ever
-declared to the exchange ``KNOWN``. It knows the same queues, and the event still reaches its queue once. But if the
-queue is gone, the alternate exchange of ``KNOWN`` takes the event, and it waits in the queue ``UNROUTABLE`` until
-its queue exists again: see ``unroutable``.
+RabbitMQ keeps an expired event until a queue has accepted it, and dead-letters 32 at a time. So unroutable events
+would block those of all other queues. Therefore ``postroom.due`` also routes the events of every queue that was ever
+declared to the exchange ``KNOWN``. The same queues are bound to that exchange, and an event still arrives only once.
+But if its queue is gone, the alternate exchange of ``KNOWN`` puts the event into the queue ``UNROUTABLE``, where it
+waits until its queue exists again: see ``unroutable``.
 """
 
 import math
@@ -20,61 +20,61 @@ from urllib.parse import quote, unquote
 from postroom.errors import Unsupported
 
 from .amqp.connection import Connection, NotPermitted
-from .declaring import QUORUM, Thing, exchange, make, probably_exists, queue
+from .declaring import QUORUM, Declaration, declare_all, exchange, probably_exists, queue
 
 RUNGS: Final = 25
-LONGEST: Final = 2**RUNGS - 1  # seconds: 388 days
+MAX_DELAY: Final = 2**RUNGS - 1  # seconds: 388 days
 LADDER: Final = "postroom.delay."
 DUE: Final = "postroom.due"
 KNOWN: Final = LADDER + "known"
 UNROUTABLE: Final = LADDER + "unroutable"
-"""Both a queue and the exchange that leads to it. It has the events that were due when their queue was missing."""
+"""The name of the queue, and of its exchange, for events whose own queue was missing when they became due."""
 FREED: Final = exchange(LADDER + "freed", "fanout")
-"""Exists if no version without ``KNOWN`` has left events in the delay queues."""
+"""A marker exchange. If it exists, no events of a version without ``KNOWN`` are stuck in the delay queues."""
 
 
 def rung(level: int) -> str:
-    """The name of both the exchange and the queue whose events wait 2 to the power of ``level`` seconds."""
+    """Returns the name of the exchange and queue whose events wait ``2 ** level`` seconds."""
     return f"{LADDER}{level:02}"
 
 
-def way_in(queue: str, delay: float) -> tuple[str, str]:
-    """The exchange and the routing key by which an event reaches ``queue`` after ``delay`` seconds, which are rounded
-    up. Raises Unsupported if they are too many."""
+def route(queue: str, delay: float) -> tuple[str, str]:
+    """Returns the exchange and routing key that deliver an event to ``queue`` after ``delay`` seconds, rounded up.
+    Raises Unsupported if the delay is too long."""
     seconds = math.ceil(delay)
-    if seconds > LONGEST:
-        raise Unsupported(f"a delay of {delay:,.0f} seconds is too long: {LONGEST:,} (388 days) is the longest")
+    if seconds > MAX_DELAY:
+        raise Unsupported(f"a delay of {delay:,.0f} seconds is too long: {MAX_DELAY:,} (388 days) is the longest")
     digits = ".".join(f"{seconds:0{RUNGS}b}")
     return rung(seconds.bit_length() - 1), f"{digits}.{word(queue)}"
 
 
 def next_level(key: str, level: int) -> int:
-    """The rung in which an event with this routing key waits after that of ``level``. -1: it is due."""
+    """Returns the rung that an event with this routing key enters after ``level``, or -1 if it is then due."""
     digits = key.split(".", RUNGS)[:RUNGS]
     return next((lower for lower in reversed(range(level)) if digits[RUNGS - 1 - lower] == "1"), -1)
 
 
 def due_binding(name: str) -> str:
-    """The routing key that binds the queue ``name`` to ``postroom.due``."""
+    """Returns the routing key that binds the queue ``name`` to ``postroom.due``."""
     return "*." * RUNGS + word(name)
 
 
 def word(queue: str) -> str:
-    """The queue's part of a delayed event's routing key."""
-    # Dots stay, as the number of words must fit exactly; * and # are quoted, as they mean something to a topic.
+    """Returns the queue's name as it appears in a delayed event's routing key."""
+    # Dots can stay, because bindings match an exact number of words. * and # are wildcards, so they are quoted.
     return quote(queue, safe="")
 
 
-def goal(key: str) -> str:
-    """The queue in RabbitMQ to which a delayed event with this routing key goes: a queue, or a shard of one."""
+def destination(key: str) -> str:
+    """Returns the RabbitMQ queue that a delayed event with this routing key is addressed to."""
     return unquote(key.split(".", RUNGS)[-1])
 
 
 async def declare_ladder(connection: Connection) -> None:
-    """Takes about a third of a second the first time. Raises BrokerError."""
+    """Declares all delay queues and exchanges, which takes about 0.3 s the first time. Raises BrokerError."""
     if not await probably_exists(queue(rung(0), {}), connection):
-        await make(connection, [FREED])  # first: if this is interrupted, it does not look like an older version's
-    things = [exchange(DUE, "topic", [(rung(0), _digit(0, 0))])]
+        await declare_all(connection, [FREED])  # first, so that a half-declared ladder does not look like an old one
+    declarations = [exchange(DUE, "topic", [(rung(0), _digit(0, 0))])]
     for level in range(RUNGS):
         name = rung(level)
         arguments: dict[str, Any] = {
@@ -85,23 +85,23 @@ async def declare_ladder(connection: Connection) -> None:
             "x-overflow": "reject-publish",
         }
         above = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < RUNGS else []
-        things += [exchange(name, "topic", above), queue(name, arguments, [(name, _digit(level, 1))])]
-    await make(connection, things, needed=things[-2:-1])
+        declarations += [exchange(name, "topic", above), queue(name, arguments, [(name, _digit(level, 1))])]
+    await declare_all(connection, declarations, needed=declarations[-2:-1])
 
 
 async def is_free(connection: Connection) -> bool:
-    """Whether no events of an older version can be stuck in the delay queues."""
+    """Returns True if no events of an older version can be stuck in the delay queues."""
     return await probably_exists(FREED, connection) or not await probably_exists(queue(rung(0), {}), connection)
 
 
-def known(key: str) -> Thing:
-    """``KNOWN``, which must exist, with the binding that gives it the events with this routing key. Bind their queue
-    to it first, or an event would be both in its queue and in ``UNROUTABLE``."""
+def known(key: str) -> Declaration:
+    """Returns the binding that routes events with this key to the existing exchange ``KNOWN``. Bind their queue to
+    ``KNOWN`` first, or an event would end up both in its queue and in ``UNROUTABLE``."""
     return exchange(KNOWN, "topic", [(DUE, key)], passive=True)
 
 
 async def protect(connection: Connection, name: str) -> None:
-    """Has the delayed events of ``name`` wait in ``UNROUTABLE`` if this queue does not exist. Raises BrokerError."""
+    """Adds the bindings that send due events to ``UNROUTABLE`` while the queue ``name`` is missing."""
     await declare_unroutable(connection)
     exists = await connection.counts(name) is not None
     async with await connection.channel() as channel:
@@ -111,22 +111,22 @@ async def protect(connection: Connection, name: str) -> None:
 
 
 async def declare_unroutable(connection: Connection) -> None:
-    """``KNOWN``, and where it sends the events of missing queues. Raises BrokerError."""
-    things = [
+    """Declares ``KNOWN``, its alternate exchange, and the queue ``UNROUTABLE``. Raises BrokerError."""
+    declarations = [
         exchange(UNROUTABLE, "fanout"),
         exchange(KNOWN, "topic", arguments={"alternate-exchange": UNROUTABLE}),
         queue(UNROUTABLE, QUORUM, [(UNROUTABLE, "")]),
     ]
-    await make(connection, things)
+    await declare_all(connection, declarations)
 
 
 def _digit(level: int, value: int) -> str:
-    """The routing keys of events whose delay has this binary digit at this level."""
+    """Returns the binding key that matches delays whose binary digit at ``level`` is ``value``."""
     return "*." * (RUNGS - 1 - level) + f"{value}.#"
 
 
 async def count(connection: Connection) -> int:
-    """How many events are delayed, or were due when their queue did not exist."""
+    """Returns the number of events in the delay queues and in ``UNROUTABLE``."""
     total = await count_unroutable(connection) or 0
     for level in range(RUNGS):
         counts = await connection.counts(rung(level))
@@ -137,8 +137,7 @@ async def count(connection: Connection) -> int:
 
 
 async def count_unroutable(connection: Connection) -> int | None:
-    """How many events were due when their queue did not exist. None if nothing keeps them, or this account may not
-    know."""
+    """Returns the number of events in ``UNROUTABLE``, or None if it is missing or this account may not ask."""
     try:
         counts = await connection.counts(UNROUTABLE)
     except NotPermitted:

@@ -1,4 +1,4 @@
-"""What ``postroom doctor`` looks at in RabbitMQ, and what is not safe in production."""
+"""The RabbitMQ checks of ``postroom doctor``, and the warnings about settings that are unsafe in production."""
 
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -14,14 +14,14 @@ from . import address, control, delays, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
-from .declaring import REPLACE, Thing
-from .subscription import DEFAULT_TIMEOUT, numbers
+from .declaring import HOW_TO_REPLACE, Declaration
+from .subscription import DEFAULT_TIMEOUT, parse_version
 
 if TYPE_CHECKING:
     from .management import Management
 
-OLDEST = (3, 10)
-# What a policy does to Postroom's queues, by its key.
+MIN_VERSION = (3, 10)
+# The harm that a policy does to Postroom's queues, by the policy's key.
 HARMFUL = dict.fromkeys(
     ("message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit"),
     "RabbitMQ throws events away or refuses them",
@@ -33,23 +33,23 @@ TO_MAIN_QUEUES = HARMFUL | {
 TO_DELAYS = HARMFUL | {
     "dead-letter-routing-key": "delayed events and retries do not reach their queues any more",
 }
-TAKE_OUT = "take what is Postroom's out of its pattern: rabbitmqctl list_policies, list_operator_policies"
+POLICY_REMEDY = "take what is Postroom's out of its pattern: rabbitmqctl list_policies, list_operator_policies"
 
 
-def hosts(place: address.Address) -> Iterator[Finding]:
-    """Greets each host and reads its version from the answer, which needs no login."""
+def hosts(broker: address.Address) -> Iterator[Finding]:
+    """Checks that each host answers and is recent enough. Reading the version needs no login."""
     yield ok("versions", f"pika {version('pika')}")
-    for host, port in place.hosts:
+    for host, port in broker.hosts:
         about = f"host {host}:{port}"
         started = time.monotonic()
         try:
-            server = control.run(partial(reach, host, port, place), _version)
+            server = control.run(partial(reach, host, port, broker), _version)
         except (BrokerError, SettingsError) as error:
-            level = problem if len(place.hosts) == 1 else warning
+            level = problem if len(broker.hosts) == 1 else warning
             yield level(about, f"no RabbitMQ answers: {error}", "is it running, and are host, port and scheme right?")
             continue
         took = 1000 * (time.monotonic() - started)
-        if (numbers(server) or OLDEST) < OLDEST:
+        if (parse_version(server) or MIN_VERSION) < MIN_VERSION:
             yield problem(about, f"RabbitMQ {server} is too old", "upgrade it to 3.10 or later")
         else:
             yield ok(about, f"RabbitMQ {server} answers in {took:.0f} ms")
@@ -60,8 +60,8 @@ async def _version(connection: Connection) -> str:
 
 
 def declarations(api: "Management | None") -> Iterator[Finding]:
-    """Asks the management API how the queues are declared. AMQP does not show policies, nor arguments that RabbitMQ
-    does not compare."""
+    """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
+    arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
         yield ok(
             "policies",
@@ -78,48 +78,47 @@ def declarations(api: "Management | None") -> Iterator[Finding]:
         return
     yield ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
     for queue in queues:
-        for thing in (topology.main_queue(queue), topology.dead_queue(queue)):
-            if thing.name in declared:
-                wanted = api.names.declaration(thing.how["arguments"])
-                yield from _differences(thing, wanted, declared[thing.name].get("arguments") or {})
-        places = [queue, *topology.shards(queue)]
-        yield from _policies([*places, *map(topology.urgent, places)], declared, TO_MAIN_QUEUES)
+        for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
+            if declaration.name in declared:
+                wanted = api.names.declaration(declaration.options["arguments"])
+                yield from _differences(declaration, wanted, declared[declaration.name].get("arguments") or {})
+        targets = [queue, *topology.shards(queue)]
+        yield from _policies([*targets, *map(topology.urgent, targets)], declared, TO_MAIN_QUEUES)
         yield from _policies([topology.dead(queue)], declared, HARMFUL)
     yield from _policies([name for name in declared if name.startswith(delays.LADDER)], declared, TO_DELAYS)
-    told = set()
+    reported = set()
     for name in sorted(exchanges):
         policy = exchanges[name].get("policy")
         ours = name in (topology.EXCHANGE, delays.DUE) or name.startswith(delays.LADDER)
-        if ours and policy and policy not in told:
-            told.add(policy)
+        if ours and policy and policy not in reported:
+            reported.add(policy)
             yield warning(
                 f"exchange {name}",
                 f"the policy {policy!r} applies to it: with an alternate-exchange, events for a missing queue count"
                 " as published",
-                TAKE_OUT,
+                POLICY_REMEDY,
             )
 
 
 def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]) -> Iterator[Finding]:
-    """Whether each of these queues, and the one for its dead letters, has a leader. If its node was killed while the
-    queue was created, it can stay without: it then counts as empty, takes no publish and no consumer, and RabbitMQ
-    reports no error."""
+    """Checks that each queue and its dead-letter queue have a leader. A queue may have none if its node was killed
+    while creating it. It then looks empty and accepts no publish or consumer, but RabbitMQ reports no error."""
     for queue in (name for each in queues for name in (each, topology.dead(each))):
         try:
             run(partial(_take_from_idle, queue=queue))
         except CannotConnect:
             return  # the doctor's next question will say why
         except BrokerError as error:
-            mend = (
+            remedy = (
                 "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom makes it again:"
                 " what was in it is lost"
             )
-            yield problem(f"queue {queue}", str(error), mend)
+            yield problem(f"queue {queue}", str(error), remedy)
 
 
 async def _take_from_idle(connection: Connection, queue: str) -> None:
-    """Subscribes for a moment to a queue without events and consumers. An event that comes just then is given back.
-    Raises BrokerError."""
+    """Subscribes briefly to the queue if it has no events and no consumers. An event that arrives just then is
+    requeued. Raises BrokerError."""
     try:
         ready, consumers = await topology.counts(connection, queue)
     except BrokerError:
@@ -128,19 +127,18 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
         await (await Browser.on(connection, queue, 1)).channel.close()
 
 
-def risks(place: address.Address) -> Iterator[tuple[str, Finding]]:
-    """As ``Broker.risks``."""
-    far = [host for host, _ in place.hosts if not is_loopback(host)]
-    if far and place.tls is None:
+def risks(broker: address.Address) -> Iterator[tuple[str, Finding]]:
+    remote = [host for host, _ in broker.hosts if not is_loopback(host)]
+    if remote and broker.tls is None:
         yield (
             "postroom.W008",
             warning(
                 "broker",
-                f"payloads and password can be read on the way to {', '.join(far)}: amqp:// has no TLS",
+                f"payloads and password can be read on the way to {', '.join(remote)}: amqp:// has no TLS",
                 "use amqps://, unless the network is private",
             ),
         )
-    if place.user == "guest":
+    if broker.user == "guest":
         yield (
             "postroom.W009",
             warning(
@@ -151,13 +149,13 @@ def risks(place: address.Address) -> Iterator[tuple[str, Finding]]:
         )
 
 
-def _differences(thing: Thing, wanted: dict[str, Any], found: dict[str, Any]) -> Iterator[Finding]:
+def _differences(declaration: Declaration, wanted: dict[str, Any], found: dict[str, Any]) -> Iterator[Finding]:
     for name in sorted(wanted.keys() | found.keys()):
         if wanted.get(name) != found.get(name):
             yield warning(
-                f"queue {thing.name}",
+                f"queue {declaration.name}",
                 f"it is declared otherwise: its {name} is {_shown(found, name)}, not {_shown(wanted, name)}",
-                REPLACE,
+                HOW_TO_REPLACE,
             )
 
 
@@ -168,12 +166,12 @@ def _shown(arguments: dict[str, Any], name: str) -> str:
 def _policies(
     names: Sequence[str], declared: Mapping[str, dict[str, Any]], harmful: Mapping[str, str]
 ) -> Iterator[Finding]:
-    """What policies do to these queues, of which each has a part of the same events: each key is told once."""
-    told: set[str] = set()
+    """Warns of harmful policies on a group of related queues. Reports each policy key only once."""
+    reported: set[str] = set()
     for name in names:
         policy = declared.get(name, {}).get("effective_policy_definition") or {}
-        for key in sorted(harmful.keys() & policy.keys() - told):
+        for key in sorted(harmful.keys() & policy.keys() - reported):
             if policy[key] == "disabled" or (key == "consumer-timeout" and policy[key] >= 1000 * DEFAULT_TIMEOUT):
                 continue
-            told.add(key)
-            yield warning(f"queue {name}", f"a policy sets {key} = {policy[key]}: {harmful[key]}", TAKE_OUT)
+            reported.add(key)
+            yield warning(f"queue {name}", f"a policy sets {key} = {policy[key]}: {harmful[key]}", POLICY_REMEDY)

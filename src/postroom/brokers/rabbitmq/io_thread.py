@@ -1,4 +1,4 @@
-"""The thread with the event loop on which a process publishes, and the tasks that run beside others on a loop."""
+"""The thread whose event loop runs a process's ``Sender``."""
 
 import asyncio
 import os
@@ -15,54 +15,53 @@ EXIT_TIMEOUT: Final = 1.0
 
 
 class IOThread:
-    """Runs the ``sender`` that ``make`` returns for its loop, until ``stop``. Raises RuntimeError if Python starts no
-    more threads."""
+    """Runs the sender that ``make`` creates, until ``stop``. Raises RuntimeError if no thread can be started."""
 
     sender: Sender
 
     def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
         self._make = make
         self._process = os.getpid()
-        self._life = new_lock()  # taken as long as the thread runs
-        self._life.acquire()
-        born = new_lock()
-        born.acquire()
-        serve(lambda: self._run(born), name)
-        born.acquire()
+        self._alive = new_lock()  # taken as long as the thread runs
+        self._alive.acquire()
+        started = new_lock()
+        started.acquire()
+        serve(lambda: self._run(started), name)
+        started.acquire()
         if not self.alive:
             raise RuntimeError("no event loop can be made")
 
     @property
     def alive(self) -> bool:
-        """It runs, in this process: not if that was forked since."""
-        return self._life.locked() and self._process == os.getpid()
+        """Whether the thread is running. False in a forked child."""
+        return self._alive.locked() and self._process == os.getpid()
 
     def stop(self) -> None:
         """Disconnects, within a second."""
         if self.alive:
             with suppress(RuntimeError):  # it has just ended
                 self._loop.call_soon_threadsafe(self._task.cancel)
-            if self._life.acquire(timeout=EXIT_TIMEOUT):
-                self._life.release()
+            if self._alive.acquire(timeout=EXIT_TIMEOUT):
+                self._alive.release()
 
-    def _run(self, born: Lock) -> None:
+    def _run(self, started: Lock) -> None:
         _running.add(self)
         exit_hooks.disconnecting[self] = IOThread.stop
         try:
-            # The loop is made here: gevent's belongs to the thread that makes it.
+            # The loop is created here, because under gevent it belongs to the thread that creates it.
             with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
                 self._loop = runner.get_loop()
                 self.sender = self._make(self._loop)
-                runner.run(self._until_cancelled(born))
+                runner.run(self._until_cancelled(started))
         finally:
             _running.discard(self)
-            self._life.release()
-            if born.locked():  # it failed before it began
-                born.release()
+            self._alive.release()
+            if started.locked():  # it failed before it began
+                started.release()
 
-    async def _until_cancelled(self, born: Lock) -> None:
+    async def _until_cancelled(self, started: Lock) -> None:
         self._task = asyncio.ensure_future(self.sender.run())
-        born.release()
+        started.release()
         try:
             await self._task
         finally:
@@ -70,5 +69,5 @@ class IOThread:
 
 
 _running: set[IOThread] = set()
-"""In the child of a fork, those of the parent are kept: garbage collection would close a loop, and remove its sockets
-from the epoll set that it shares with the parent's loop. That would never wake again."""
+"""Keeps the parent's threads referenced in a forked child. Otherwise garbage collection would close their loops and
+remove the sockets from the epoll set shared with the parent, whose loop would never wake again."""

@@ -1,6 +1,6 @@
-"""RabbitMQ's management API, for what AMQP does not tell. It is used only if the settings have its URL.
+"""A client of RabbitMQ's management API, for data that AMQP does not provide. Used only if its URL is configured.
 
-Its figures are samples, about five seconds old (https://www.rabbitmq.com/docs/management).
+Its metrics are samples, about five seconds old (https://www.rabbitmq.com/docs/management).
 """
 
 import base64
@@ -21,13 +21,12 @@ from .amqp.names import SEPARATOR, Names
 from .topology import EXCHANGE, marker
 
 TIMEOUT: Final = 5.0
-LARGEST_ANSWER: Final = 32 * 2**20
+MAX_RESPONSE_SIZE: Final = 32 * 2**20
 PORTS: Final = {"http": 15672, "https": 15671}
 
 
 class Sample(Struct, frozen=True):
-    """One of RabbitMQ's queues: its ready events, those in hand, its consumers, and how many events leave it each
-    second. None if the API has no sample yet."""
+    """The metrics of a RabbitMQ queue, each None until it is sampled. ``rate`` is acknowledgements per second."""
 
     ready: int | None
     in_hand: int | None
@@ -36,17 +35,17 @@ class Sample(Struct, frozen=True):
 
 
 class Management:
-    """The API at ``url``: ``http://mq1:15672`` or ``https://user@mq1``. The user is by default that of the broker's
-    URL, the virtual host is always its; the password is found as the broker's is. Raises SettingsError."""
+    """The API at ``url``, such as ``http://mq1:15672`` or ``https://user@mq1``. The user and password default to the
+    broker's, and the virtual host is always the broker's. Raises SettingsError."""
 
     def __init__(self, url: str, address: Address, broker: str, secrets: str | None) -> None:
         parts = split(url)
-        place = host_and_port(parts.hosts, PORTS.get(parts.scheme, 0))
-        if parts.scheme not in PORTS or place is None or parts.query:
+        endpoint = host_and_port(parts.hosts, PORTS.get(parts.scheme, 0))
+        if parts.scheme not in PORTS or endpoint is None or parts.query:
             raise SettingsError(f"the setting management is {masked(url)!r}: write http://mq1:15672 or https://mq1")
         self.url = masked(url)
         self.names = Names(address.namespace)
-        self._place = place
+        self._endpoint = endpoint
         self._tls = None if parts.scheme == "http" else address.tls or {}
         self._prefix = f"/{parts.path}".rstrip("/")
         self._user = parts.user or address.user
@@ -55,8 +54,8 @@ class Management:
         self._samples: tuple[float, dict[str, Sample]] = float("-inf"), {}
 
     def queues(self) -> list[str]:
-        """The queues of the virtual host that are Postroom's: those that have one for their dead letters. Not those
-        of other namespaces, which have an exchange of their own. Raises BrokerError."""
+        """Returns the names of Postroom's queues, which it recognises by their dead-letter queues. Leaves out other
+        namespaces, which it recognises by their exchanges. Raises BrokerError."""
         names = self.rows("queues", "name&disable_stats=true")
         others = tuple(
             name.removesuffix(EXCHANGE) for name in self.rows("exchanges") if name.endswith(SEPARATOR + EXCHANGE)
@@ -64,7 +63,7 @@ class Management:
         return sorted(name for name in names if name + DEAD_SUFFIX in names and not name.startswith(others))
 
     def samples(self) -> dict[str, Sample]:
-        """All queues of the virtual host, by name. It asks at most once a second. Raises BrokerError."""
+        """Returns the metrics of all queues by name, cached for one second. Raises BrokerError."""
         asked, samples = self._samples
         if time.monotonic() - asked > 1:
             columns = "name,messages_ready,messages_unacknowledged,consumers,message_stats.ack_details.rate"
@@ -73,12 +72,11 @@ class Management:
         return samples
 
     def paused(self) -> set[str]:
-        """The queues that are paused. Raises BrokerError."""
+        """Returns the names of the paused queues. Raises BrokerError."""
         return {name.removeprefix(marker("")) for name in self.rows("exchanges") if name.startswith(marker(""))}
 
     def rows(self, kind: str, columns: str = "name") -> dict[str, dict[str, Any]]:
-        """The API's records of this namespace, by short name. ``kind`` is ``queues`` or ``exchanges``. Raises
-        BrokerError."""
+        """Returns this namespace's ``queues`` or ``exchanges`` (``kind``), by short name. Raises BrokerError."""
         rows = self._get(f"/api/{kind}/{self._vhost}?columns={columns}")
         named = {self.names.short(str(row.get("name"))): row for row in (rows if isinstance(rows, list) else [])}
         return {name: row for name, row in named.items() if name is not None}
@@ -89,29 +87,29 @@ class Management:
             login = base64.b64encode(f"{self._user}:{password(*self._login)}".encode()).decode()
             connection.request("GET", self._prefix + path, headers={"Authorization": f"Basic {login}"})
             answer = connection.getresponse()
-            body = answer.read(LARGEST_ANSWER + 1)
+            body = answer.read(MAX_RESPONSE_SIZE + 1)
         except (OSError, http.client.HTTPException) as error:
-            raise self._trouble(f"does not answer ({error or type(error).__name__})") from error
+            raise self._error(f"does not answer ({error or type(error).__name__})") from error
         finally:
             connection.close()
         if answer.status == 404:
             return None
         if answer.status in (401, 403):
-            raise self._trouble(f"refuses user {self._user!r}: it needs the tag monitoring, and the right password")
+            raise self._error(f"refuses user {self._user!r}: it needs the tag monitoring, and the right password")
         if answer.status != 200:
-            raise self._trouble(f"answers {answer.status} {answer.reason}")
+            raise self._error(f"answers {answer.status} {answer.reason}")
         try:
             return json.loads(body)
         except ValueError as error:
-            raise self._trouble("answers something else than JSON") from error
+            raise self._error("answers something else than JSON") from error
 
     def _connection(self) -> http.client.HTTPConnection:
-        host, port = self._place
+        host, port = self._endpoint
         if self._tls is None:
             return http.client.HTTPConnection(host, port, timeout=TIMEOUT)
         return http.client.HTTPSConnection(host, port, timeout=TIMEOUT, context=tls_context(self._tls))
 
-    def _trouble(self, what: str) -> BrokerError:
+    def _error(self, what: str) -> BrokerError:
         return BrokerError(f"RabbitMQ's management API at {self.url} {what}: mend it, or the setting management")
 
 

@@ -1,4 +1,4 @@
-"""A message as AMQP properties, and back. Every AMQP program can write and read these."""
+"""Converts messages to and from standard AMQP properties, which any AMQP client can read and write."""
 
 import struct
 import time
@@ -14,21 +14,21 @@ from .amqp import tables
 PUBLISHED: Final = "postroom-published"  # the property `timestamp` has whole seconds only
 RETURNS: Final = "x-delivery-count"
 
-# Bytes. They travel in one frame, and frames have 131,072 bytes, unless RabbitMQ is set to smaller ones.
+# In bytes. Properties must fit into one frame, which has 131,072 bytes unless frame_max is lower.
 MAX_PROPERTIES: Final = 120_000
-FOR_RETRIES: Final = 1_500
+RETRY_RESERVE: Final = 1_500
 """Bytes that a publisher leaves free, so that the headers of its event still fit when it is retried or buried."""
-SHORT: Final = 128  # characters of a text that is not cut further
+MIN_TEXT_LENGTH: Final = 128  # texts are not truncated below this many characters
 
 # Headers that RabbitMQ adds. They must not be sent back: after a copied x-death it sees a cycle, and drops the event.
-_OF_THE_BROKER = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
+_BROKER_HEADERS = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count", "x-acquired-count")
 
 _FLAGS = struct.Struct(">H")
 _SECONDS = struct.Struct(">Q")
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = 1 << 15, 1 << 14, 1 << 13, 1 << 12, 1 << 11
 _CORRELATION_ID, _REPLY_TO, _EXPIRATION, _MESSAGE_ID, _TIMESTAMP = 1 << 10, 1 << 9, 1 << 8, 1 << 7, 1 << 6
 _SENT = _FLAGS.pack(_CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP)
-_ASKING = _FLAGS.pack(
+_SENT_WITH_REPLY_TO = _FLAGS.pack(
     _CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _CORRELATION_ID | _REPLY_TO | _MESSAGE_ID | _TIMESTAMP
 )
 _JSON = tables.short_text("application/json")
@@ -41,56 +41,52 @@ _PLAIN_SIZE = len(_PLAIN)
 _PLAIN_ID = _PLAIN_SIZE + _PLAIN_REST.size
 
 
-def encode(message: Message, headers: Mapping[str, Header] | None = None, most: int = MAX_PROPERTIES) -> bytes:
-    """The properties of ``message``, with ``headers`` instead of its own where given, in ``most`` bytes.
-
-    Raises ValueError for what AMQP cannot carry, with the reason.
-    """
-    identity = message.id.encode()
-    if len(identity) > 255:
+def encode(message: Message, headers: Mapping[str, Header] | None = None, limit: int = MAX_PROPERTIES) -> bytes:
+    """Encodes the properties of ``message``, with ``headers`` instead of its own if given. Raises ValueError if they
+    exceed ``limit`` bytes or AMQP cannot carry them."""
+    event_id = message.id.encode()
+    if len(event_id) > 255:
         raise ValueError(f"the event's id {message.id[:40]!r}… is longer than 255 bytes")
     seconds = _SECONDS.pack(min(max(0, int(message.published)), 2**63 - 1))
     if not message.headers and not headers:
-        moment = _PLAIN_REST.pack(message.published, _PERSISTENT[0], len(identity))
-        return b"".join((_PLAIN, moment, identity, seconds))
+        moment = _PLAIN_REST.pack(message.published, _PERSISTENT[0], len(event_id))
+        return b"".join((_PLAIN, moment, event_id, seconds))
     sent: Headers = {}
     for name, value in (message.headers if headers is None else headers).items():
         if name in RESERVED:
             raise ValueError(f"the header {name!r} is reserved by RabbitMQ")
-        if not name.startswith(_OF_THE_BROKER):
+        if not name.startswith(_BROKER_HEADERS):
             sent[name] = value
     sent[PUBLISHED] = float(message.published)
     flags, address = _SENT, b""
-    if REPLY_TO in sent:  # travels as every AMQP program expects it
+    if REPLY_TO in sent:  # sent as AMQP's standard properties
         reply_to, correlation = str(sent.pop(REPLY_TO)), str(sent.pop(CORRELATION, message.id))
-        flags, address = _ASKING, tables.short_text(correlation) + tables.short_text(reply_to)
-    rest = (_PERSISTENT, address, bytes((len(identity),)), identity, seconds)
+        flags, address = _SENT_WITH_REPLY_TO, tables.short_text(correlation) + tables.short_text(reply_to)
+    rest = (_PERSISTENT, address, bytes((len(event_id),)), event_id, seconds)
     encoded = b"".join((flags, _JSON, tables.encode(sent), *rest))
-    if len(encoded) > most:
-        raise ValueError(too_long(len(encoded), most))
+    if len(encoded) > limit:
+        raise ValueError(too_long(len(encoded), limit))
     return encoded
 
 
-def too_long(size: int, most: int) -> str:
-    """What is wrong with properties of so many bytes."""
-    return f"the headers take {size:,} bytes: {most:,} is the limit"
+def too_long(size: int, limit: int) -> str:
+    return f"the headers take {size:,} bytes: {limit:,} is the limit"
 
 
-def encode_shortened(message: Message, headers: Headers, most: int = MAX_PROPERTIES) -> bytes:
-    """As ``encode``, but if the headers do not fit, the texts about its failure are cut, and if that is not enough,
-    headers of other programs are left out, the longest first. So an event that RabbitMQ has delivered can always be
-    published again."""
+def encode_shortened(message: Message, headers: Headers, limit: int = MAX_PROPERTIES) -> bytes:
+    """Like ``encode``, but makes oversized headers fit, so that a delivered event can always be republished. First
+    truncates the error texts, then drops other programs' headers, longest first."""
     while True:
         try:
-            return encode(message, headers, most)
+            return encode(message, headers, limit)
         except ValueError:
-            texts = {name: text for name in TEXTS if len(text := str(headers.get(name, ""))) > SHORT}
+            texts = {name: text for name in TEXTS if len(text := str(headers.get(name, ""))) > MIN_TEXT_LENGTH}
             foreign = sorted((name for name in headers if name not in OURS), key=lambda name: len(str(headers[name])))
             if texts:
                 longest = max(texts, key=lambda name: len(texts[name]))
                 headers = {
                     **headers,
-                    longest: without_middle(texts[longest], max(SHORT, len(texts[longest]) * 3 // 4)),
+                    longest: without_middle(texts[longest], max(MIN_TEXT_LENGTH, len(texts[longest]) * 3 // 4)),
                 }
             elif foreign:
                 gone = set(foreign[len(foreign) // 2 :])
@@ -100,9 +96,8 @@ def encode_shortened(message: Message, headers: Headers, most: int = MAX_PROPERT
 
 
 def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
-    """The message, how often the broker says it was handed out before and came back, and whether it has an id of its
-    own: if not, it gets one here. Never raises: another program may have sent anything, and properties that make no
-    sense count as absent."""
+    """Returns the message, its redelivery count, and whether it has an id. If it has none, it gets a new one. Never
+    raises: other programs may send anything, so malformed properties count as absent."""
     if properties.startswith(_PLAIN) and len(properties) > _PLAIN_ID + 8:
         # Exactly what ``encode`` makes of a message without headers.
         published, _, length = _PLAIN_REST.unpack_from(properties, _PLAIN_SIZE)
@@ -110,20 +105,20 @@ def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
         if len(plain_id) == length and plain_id.isascii() and -(2**53) < published < 2**53:
             return Message(plain_id.decode(), body, {}, published), 0, True
     try:
-        identity, headers, seconds, _ = _read(properties)
+        event_id, headers, seconds, _ = _read(properties)
     except (ValueError, IndexError, struct.error):
-        identity, headers, seconds = "", {}, None
+        event_id, headers, seconds = "", {}, None
     returns = headers.get(RETURNS, 0)
     published = headers.pop(PUBLISHED, None)
     if not isinstance(published, float) or not abs(published) < 2**53:
         published = time.time() if seconds is None else float(seconds)
-    kept = {name: value for name, value in headers.items() if not name.startswith(_OF_THE_BROKER)}
-    message = Message(id=identity or new_id(), body=body, headers=kept, published=published)
-    return message, returns if isinstance(returns, int) else 0, bool(identity)
+    kept = {name: value for name, value in headers.items() if not name.startswith(_BROKER_HEADERS)}
+    message = Message(id=event_id or new_id(), body=body, headers=kept, published=published)
+    return message, returns if isinstance(returns, int) else 0, bool(event_id)
 
 
 def decode_reply(properties: bytes, body: bytes) -> tuple[str, Reply]:
-    """A reply, and which request it answers. Never raises, as ``decode``."""
+    """Returns the correlation id and the reply. Like ``decode``, it never raises."""
     try:
         _, headers, _, correlation = _read(properties)
     except (ValueError, IndexError, struct.error):
@@ -132,7 +127,7 @@ def decode_reply(properties: bytes, body: bytes) -> tuple[str, Reply]:
 
 
 def _read(properties: bytes) -> tuple[str, Headers, int | None, str]:
-    """The id, the headers, with the address for a reply among them, the time and the correlation id."""
+    """Returns the message id, the headers (including the reply address), the timestamp and the correlation id."""
     (flags,) = _FLAGS.unpack_from(properties)
     offset = 2
     headers: Headers = {}
@@ -157,9 +152,9 @@ def _read(properties: bytes) -> tuple[str, Headers, int | None, str]:
         headers[CORRELATION] = correlation
     if flags & _EXPIRATION:
         offset += 1 + properties[offset]
-    identity = ""
+    event_id = ""
     if flags & _MESSAGE_ID:
-        identity, offset = tables.read_short(properties, offset)
+        event_id, offset = tables.read_short(properties, offset)
     if flags & _TIMESTAMP:
         (seconds,) = _SECONDS.unpack_from(properties, offset)
-    return identity, headers, seconds, correlation
+    return event_id, headers, seconds, correlation

@@ -1,9 +1,7 @@
-"""Notices to all consumers, through the exchange ``postroom.control``: a queue was paused or resumed, an event was
-cancelled, or somebody has a question.
+"""Broadcasts pauses, cancellations and questions to all consumers, through the exchange ``postroom.control``.
 
-A paused queue has a marker, an exchange that exists while the pause lasts. Answers come by RabbitMQ's direct reply-to
-(https://www.rabbitmq.com/docs/direct-reply-to), so the one who asks needs no queue, and can get any number of
-answers.
+A paused queue has a marker: an exchange that exists while the pause lasts. Answers use RabbitMQ's direct reply-to
+(https://www.rabbitmq.com/docs/direct-reply-to), so the caller needs no queue and can get any number of answers.
 """
 
 import time
@@ -24,24 +22,24 @@ from .browse import Browser
 from .declaring import exchange, flush
 from .requests import REPLIES
 
-LOOK: Final = 0.05  # seconds between looks whether RabbitMQ has stopped the publishers
+BLOCKED_CHECK_INTERVAL: Final = 0.05  # seconds between checks whether RabbitMQ has blocked the connection
 WHEN_IT_ARRIVES: Final = ""
-"""Instead of a ``Cancelling``: no consumer has had the event, but one may get it."""
+"""A value of ``Cancel.how`` that tells consumers to delete the event when it is delivered later."""
 
 Notice = str | Question
-"""A queue that may have been paused or resumed, or a question."""
+"""The name of a queue that may have been paused or resumed, or a question."""
 
 _answer: msgspec.json.Decoder[Answer] = msgspec.json.Decoder(Answer)
 _question: msgspec.json.Decoder[Cancel | list[str]] = msgspec.json.Decoder(Cancel | list[str])
 
 
 async def is_paused(connection: Connection, queue: str) -> bool | None:
-    """Whether the marker exists; None if this account may not know. On a channel of its own, which the broker closes
-    when it does not."""
+    """Returns whether the queue's pause marker exists, or None if this account may not check. Uses a temporary
+    channel, because RabbitMQ closes it if the marker is missing."""
     marker = exchange(topology.marker(queue), "fanout")
     with suppress(NotPermitted):
         return await marker.exists(connection)
-    # See ``Thing.exists``. A queue can be bound to it with the permission to read.
+    # See ``Declaration.exists``. Binding a queue to the marker needs only the read permission.
     try:
         async with await connection.channel() as channel:
             mine = await channel.call("queue_declare", queue="", exclusive=True, arguments={"x-expires": 1000})
@@ -54,7 +52,7 @@ async def is_paused(connection: Connection, queue: str) -> bool | None:
 
 
 async def set_paused(connection: Connection, queue: str, paused: bool) -> None:
-    """Makes or deletes the marker, and notifies the consumers. The pause, or its end, is on disk when it returns."""
+    """Creates or deletes the pause marker, and notifies the consumers. The change is on disk when this returns."""
     await topology.declare_control(connection)
     async with await connection.channel() as channel:
         if paused:
@@ -66,8 +64,7 @@ async def set_paused(connection: Connection, queue: str, paused: bool) -> None:
 
 
 async def ask(connection: Connection, question: Question, seconds: float, take: AnswerCallback) -> None:
-    """As ``Broker.ask``."""
-    consumers = None  # that will answer, if that is known
+    consumers = None  # how many will answer, if known
     if not isinstance(question, list):  # all consumers of its queue answer
         _, consumers = await topology.counts(connection, question.queue)
     if consumers == 0:
@@ -83,7 +80,7 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
                     "RabbitMQ is low on memory or disk and has stopped all publishers, the consumers' answers too: "
                     "rabbitmq-diagnostics alarms"
                 )
-            for _, _, body, _ in await answers.page(silence=LOOK):
+            for _, _, body, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
                 answered += 1
                 with suppress(msgspec.MsgspecError):  # another version's answer, which means nothing to us
                     if take(str(answered), _answer.decode(body)):  # each consumer answers once
@@ -99,7 +96,7 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
 
 
 async def publish_cancelled(connection: Connection, queue: str, event_id: str) -> None:
-    """Has all consumers delete this event when it arrives."""
+    """Tells all consumers to delete this event when it arrives."""
     async with await connection.channel() as channel:
         _publish(channel, Cancel(queue, event_id, WHEN_IT_ARRIVES), "cancel")
 
@@ -111,8 +108,8 @@ def _publish(channel: Channel, question: Question, kind: str, **properties: str)
     channel.publish(topology.CONTROL, "", body, content_type="application/json", type=kind, **properties)
 
 
-async def listen(connection: Connection, heard: Callable[[Notice, str], None]) -> None:
-    """For a consumer: calls ``heard`` with each notice, and the address for the answer, which may be empty."""
+async def listen(connection: Connection, on_notice: Callable[[Notice, str], None]) -> None:
+    """Subscribes to notices. Calls ``on_notice`` with each notice and its reply address, which may be empty."""
     await topology.declare_control(connection)
     channel = await connection.channel()
     mine = await channel.call("queue_declare", queue="", exclusive=True, auto_delete=True)
@@ -120,7 +117,7 @@ async def listen(connection: Connection, heard: Callable[[Notice, str], None]) -
 
     def on_messages(delivered: list[Delivered]) -> None:
         for _, properties, body, _ in delivered:
-            heard(_notice_of(body), h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO))
+            on_notice(_notice_of(body), h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO))
 
     channel.on_messages = on_messages
     channel.on_closed = lambda reason: connection.abort(str(reason))

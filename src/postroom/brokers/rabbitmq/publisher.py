@@ -1,7 +1,4 @@
-"""Publishing, as the calling thread sees it: it hands its messages over, waits for their confirms, and reports.
-
-``sender`` does the work, on the one connection that all threads of the process share.
-"""
+"""Publishing on the caller's thread: submits messages to the ``Sender``, waits for confirms, and raises errors."""
 
 import asyncio
 import time
@@ -23,23 +20,23 @@ Unpublished = tuple[str, int, str]
 
 
 class Publisher:
-    """Nothing is opened before the first publish. ``make`` returns the sender for a loop, once in each process and
-    again after ``close``."""
+    """Publishes from any thread, and connects on the first publish. ``make`` creates the sender for an event loop. It
+    is called once in each process, and again after ``close``."""
 
     def __init__(self, name: str, make: Callable[[asyncio.AbstractEventLoop], Sender]) -> None:
         self._name = name
         self._make = make
-        self._io: IOThread | None = None  # only for the service thread, which no exception from outside interrupts
+        self._io: IOThread | None = None  # used only by the service thread, which signals do not interrupt
         self._thread = ServiceThread("postroom-writer", self._take, self._disconnect)
 
     def publish(self, queue: str, given: Sequence[Message], delay: float, timeout: float) -> None:
-        """As ``Broker.publish``. While one window is confirmed, the next is made and sent."""
+        """Implements ``Broker.publish``. Encodes and sends the next window while the previous one awaits confirms."""
         unpublished: list[Unpublished] = []
-        under_way: deque[Call] = deque()
+        in_flight: deque[Call] = deque()
         try:
             for start in range(0, len(given), PUBLISH_WINDOW):
                 window = given[start : start + PUBLISH_WINDOW]
-                if unpublished:  # events before these are missing, so these must not arrive either
+                if unpublished:  # an earlier window failed, so sending this one would break the order
                     unpublished += [(message.id, UNSENT, "") for message in window]
                     continue
                 try:
@@ -47,16 +44,16 @@ class Publisher:
                 except (ValueError, Unsupported) as error:
                     unpublished += [(message.id, FAILED, str(error)) for message in window]
                     continue
-                under_way.append(call)
+                in_flight.append(call)
                 self._thread.put(call)
-                if len(under_way) > 1:
-                    unpublished += self._unpublished(under_way[0], timeout)
-                    under_way.popleft()
-            while under_way:
-                unpublished += self._unpublished(under_way[0], timeout)
-                under_way.popleft()
+                if len(in_flight) > 1:
+                    unpublished += self._unpublished(in_flight[0], timeout)
+                    in_flight.popleft()
+            while in_flight:
+                unpublished += self._unpublished(in_flight[0], timeout)
+                in_flight.popleft()
         finally:
-            for call in under_way:  # an exception from outside
+            for call in in_flight:  # left over after an exception such as KeyboardInterrupt
                 self._give_up(call)
         if unpublished:
             raise _error(queue, len(given), unpublished)
@@ -66,7 +63,7 @@ class Publisher:
         self._thread.close(EXIT_TIMEOUT)
 
     def _unpublished(self, call: Call, timeout: float) -> list[Unpublished]:
-        """Waits for a call. Returns what is not confirmed then."""
+        """Waits until the call is settled or its deadline passes. Returns the messages that are not confirmed."""
         if not call.settled.wait(call.deadline - time.monotonic()):
             if not call.why and call.sender is not None and call.sender.blocked:
                 call.why = BLOCKED
@@ -80,11 +77,11 @@ class Publisher:
         ]
 
     def _give_up(self, call: Call) -> None:
-        call.given_up = True  # before reading the states: the writer changes these before it reads this
+        call.given_up = True  # before reading the states: the sender sets the states and then reads this flag
         self._thread.put(call)
 
     def _take(self, calls: list[Call]) -> None:
-        """On the service thread. A call that has been given up comes a second time."""
+        """Submits new calls to the sender, on the service thread. A call arrives again if its publisher gives up."""
         new = [call for call in calls if not call.given_up]
         for call in calls:
             if call.given_up and call.sender is not None:
@@ -105,33 +102,33 @@ class Publisher:
 
 
 def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) -> Call:
-    """Raises ValueError or Unsupported for what AMQP or the delay queues cannot do."""
+    """Encodes a window of messages. Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
     largest = max(len(message.body) for message in window)
     if largest > MOST_BODY:
         raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MOST_BODY:,} at most")
     with_headers = [message.headers for message in window if message.headers]
     keys = any(KEY in headers or LIMIT_KEY in headers for headers in with_headers)
     call = Call(queue, delay > 0, keys, deadline, len(window), gate())
-    exchange, key = delays.way_in(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
+    exchange, key = delays.route(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
     encode = messages.encode
     call.items = [Item(message.id, exchange, key, encode(message), message.body, call=call) for message in window]
     if keys:
         for item, message in zip(call.items, window, strict=True):
-            item.key = topology.place(key, message.headers)
+            item.key = topology.target(key, message.headers)
     if any(map(urgent, with_headers)):
         for item, message in zip(call.items, window, strict=True):
             if urgent(message.headers):
-                place = topology.place(queue, message.headers)
-                call.urgent.add(place)
-                item.key = topology.urgent(place)
+                target = topology.target(queue, message.headers)
+                call.urgent.add(target)
+                item.key = topology.urgent(target)
                 if delay > 0:
-                    _, item.key = delays.way_in(item.key, delay)
+                    _, item.key = delays.route(item.key, delay)
     return call
 
 
 def _error(queue: str, count: int, unpublished: Sequence[Unpublished]) -> PublishError:
-    """What a publish of ``count`` messages raises for these."""
-    ids = [identity for identity, _, _ in unpublished]
+    """Returns the exception for a publish of ``count`` messages, of which ``unpublished`` were not confirmed."""
+    ids = [event_id for event_id, _, _ in unpublished]
     what = f"the event {ids[0]}" if count == 1 else f"{len(ids):,} of {count:,} events"
     unknown = [each for each in unpublished if each[1] in (SENT, UNKNOWN)]
     _, _, why = max(unknown or unpublished, key=lambda each: each[1])  # a failure says more than the deadline

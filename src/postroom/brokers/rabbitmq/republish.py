@@ -1,7 +1,7 @@
-"""A session's second connection, for retries, burials and replies.
+"""A session's second connection, for retries, dead letters and replies.
 
-While RabbitMQ is low on memory or disk, it reads nothing from a connection that publishes. So these have a connection
-of their own, and acknowledgements go on.
+During a memory or disk alarm, RabbitMQ stops reading from connections that publish. Publishing on a separate
+connection keeps the acknowledgements flowing.
 """
 
 import asyncio
@@ -16,36 +16,37 @@ from postroom.wire.reply import Reply
 from . import delays, topology
 from .amqp.connection import Channel, ChannelClosed, Connection
 from .confirms import ConfirmChannel, TooLarge
-from .connecting import log, pauses
+from .connecting import backoffs, log
 from .sender import BLOCKED
 
-REFUSALS: Final = 3  # in a row, after which a queue counts as full; a change of its leader causes some too
+MAX_NACKS: Final = 3  # nacks in a row after which a queue counts as full; a leader change causes some too
 
 
 class Republisher:
-    """Connects when it is first used, and again when it must."""
+    """Publishes a consumer's copies and replies. Connects on first use, and again after a lost connection."""
 
     def __init__(self, connect: Callable[[], Awaitable[Connection]], warn_once: Callable[[str], None]) -> None:
         self._connect = connect
         self._warn_once = warn_once
         self._lock = asyncio.Lock()
         self._connection: Connection | None = None
-        self._channels: dict[str, ConfirmChannel] = {}  # of queues that are declared
+        self._channels: dict[str, ConfirmChannel] = {}  # by queue; each of these queues is declared
         self._replies: Channel | None = None
         self._delays_declared = False
         self._refusals: dict[str, int] = {}  # in a row, by the queue that a copy enters first
 
-    async def replace(self, delivery: Delivery, headers: Headers, place: str, delay: float = 0.0) -> bool:
-        """Publishes a copy with these headers to ``place``, one of RabbitMQ's queues. Long texts in them are cut to
-        fit, and a delay is rounded up to whole seconds. Raises Unsupported for one longer than ``delays.LONGEST``.
+    async def replace(self, delivery: Delivery, headers: Headers, target: str, delay: float = 0.0) -> bool:
+        """Publishes a copy with these headers to the RabbitMQ queue ``target``, retrying until it is confirmed, and
+        then acknowledges the delivery. Returns False if the delivery became invalid first.
 
-        Tries until the copy is confirmed, and then acknowledges the delivery. False if that became void before. If
-        RabbitMQ will never take the copy, it makes the delivery itself a dead letter. Raises Refused if the queue is
-        full: an event that waited here for room would keep others from being delivered."""
-        exchange, key = delays.way_in(place, delay) if delay > 0 else (topology.EXCHANGE, place)
-        first = exchange if delay > 0 else place
+        Long header texts are truncated, and the delay is rounded up to whole seconds. If the copy is too large, the
+        delivery is rejected and so dead-lettered. Raises Unsupported for a delay over ``delays.MAX_DELAY``. Raises
+        Refused if the queue is full, because an event that waited here for room would block other deliveries.
+        """
+        exchange, key = delays.route(target, delay) if delay > 0 else (topology.EXCHANGE, target)
+        first = exchange if delay > 0 else target
         subscription, tag = delivery.tag.subscription, delivery.tag
-        waits = pauses()
+        backoff = backoffs()
         while subscription.holds(tag):
             sending = asyncio.ensure_future(self._republish(delivery, headers, exchange, key))
             try:
@@ -62,10 +63,10 @@ class Republisher:
             except (BrokerError, SettingsError) as error:
                 if isinstance(error, Refused):
                     self._refusals[first] = self._refusals.get(first, 0) + 1
-                    if self._refusals[first] >= REFUSALS:
+                    if self._refusals[first] >= MAX_NACKS:
                         raise
                 self._warn_once(f"an event of {delivery.queue!r} cannot be put back: {error}")
-                await asyncio.wait([subscription.void], timeout=next(waits))
+                await asyncio.wait([subscription.void], timeout=next(backoff))
             else:
                 self._refusals.pop(first, None)
                 subscription.replaced(tag)
@@ -73,7 +74,7 @@ class Republisher:
         return False
 
     def reject(self, delivery: Delivery, why: Exception) -> bool:
-        """Has RabbitMQ itself make the delivery a dead letter. False if the delivery is void."""
+        """Rejects the delivery, so that RabbitMQ dead-letters it. Returns False if it is no longer valid."""
         if not delivery.tag.subscription.holds(delivery.tag):
             return False
         text = "%s %s is now a dead letter, as it is: no copy of it can be published: %s"
@@ -87,7 +88,7 @@ class Republisher:
         try:
             await confirms.republish(delivery.message, headers, exchange, key)
         except BrokerError:
-            # Another channel may be taken (see Sender._refused), and what was deleted is declared again.
+            # The retry uses a new channel (see Sender._refused), and declares anything that was deleted.
             self._delays_declared = False
             if self._channels.get(queue) is confirms:
                 del self._channels[queue]
@@ -121,7 +122,7 @@ class Republisher:
         return self._connection
 
     async def reply(self, address: str, correlation: str, reply: Reply, to: str) -> None:
-        """Sends a reply, unconfirmed: if nobody waits for it any more, RabbitMQ drops it. ``to`` is for the log."""
+        """Sends an unconfirmed reply, which RabbitMQ drops if the caller is gone. ``to`` is for the log."""
         try:
             async with self._lock:
                 connection = await self._connected()
@@ -129,7 +130,7 @@ class Republisher:
                     self._replies = await connection.channel()
                     self._replies.on_closed = self._on_replies_closed
                 channel = self._replies
-            if connection.blocked:  # written, it would wait here without limit
+            if connection.blocked:  # the reply would stay in the send buffer indefinitely
                 raise BrokerError(f"RabbitMQ did not take it: {BLOCKED}")
         except (BrokerError, SettingsError) as error:
             log.warning("the reply to %s cannot be sent: %s", to, error)
@@ -138,11 +139,10 @@ class Republisher:
         channel.publish("", address, reply.body, headers=reply.headers or None, **properties)
 
     def _on_replies_closed(self, reason: ChannelClosed) -> None:
-        # This must be logged here: the replies that are lost with the channel are not confirmed.
+        # Replies are not confirmed, so nothing else notices that they were lost with the channel.
         if reason.code:
             log.error("replies to requests cannot be sent, so their publishers get none: %s", reason)
 
     async def close(self) -> None:
-        """Disconnects."""
         if self._connection is not None:
             await self._connection.close()

@@ -1,8 +1,8 @@
 """Requests: events whose publisher waits for a reply.
 
-The replies come by RabbitMQ's direct reply-to (https://www.rabbitmq.com/docs/direct-reply-to): no queue is made for
-them, and they reach only the channel that published the request. If that channel is lost, its requests fail at once.
-None is published again by itself, because nobody here knows whether it has run.
+Replies use RabbitMQ's direct reply-to (https://www.rabbitmq.com/docs/direct-reply-to): they need no queue, and reach
+only the channel that published the request. If that channel is lost, its requests fail at once. They are not
+published again, because they may already have run.
 """
 
 import asyncio
@@ -34,19 +34,18 @@ class Requests(Publisher):
         super().__init__("postroom-requests", lambda loop: _RequestSender(loop, connect, self._asking))
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
-        """As ``Broker.request``."""
         message.headers[h.REPLY_TO] = REPLIES
         self._asking[message.id] = reply
         try:
             self.publish(queue, [message], 0, timeout)
         except PublishUnknown:
-            return  # the reply may come all the same; if the channel is lost, ``reply`` has heard of it
+            return  # the reply may still arrive; if the channel is lost, ``reply`` already has that error
         finally:
             self._asking.pop(message.id, None)
 
 
 class _RequestSender(Sender):
-    """Gets the replies too. ``asking``: who waits for them, by the ids of the requests."""
+    """A sender that also receives replies. ``asking`` maps request ids to the futures that wait for them."""
 
     def __init__(
         self,
@@ -57,7 +56,7 @@ class _RequestSender(Sender):
         super().__init__(loop, connect)
         self._asking = asking
         self._pending = Pending()
-        self._items: dict[str, Item] = {}  # whose replies are awaited, by id
+        self._items: dict[str, Item] = {}  # requests that wait for a reply, by id
 
     def submit(self, calls: Sequence[Call]) -> None:
         accepted = []
@@ -68,7 +67,7 @@ class _RequestSender(Sender):
                 if reply is not None:  # else its publisher has been interrupted
                     self._pending.add(call.queue, item.id, reply)
                     self._items[item.id] = item
-                    reply.add_done_callback(lambda _, identity=item.id: self._items.pop(identity, None))  # type: ignore[misc]
+                    reply.add_done_callback(lambda _, event_id=item.id: self._items.pop(event_id, None))  # type: ignore[misc]
                     accepted.append(call)
             except NotPublished as error:  # too many wait
                 Part(call, call.items).fail(str(error).rpartition(": ")[2])
@@ -86,11 +85,11 @@ class _RequestSender(Sender):
 
         def closed(reason: ChannelClosed) -> None:
             for item in self._asked_by(confirms):
-                sentence = (
+                why = (
                     f"no reply can come to the request {item.id} of queue {item.call.queue!r}, which may have run: "
                     f"the channel to RabbitMQ is gone ({reason}); ask again where that does no harm"
                 )
-                self._pending.fail(item.id, NoReply(sentence))
+                self._pending.fail(item.id, NoReply(why))
             settle(reason)
 
         channel.on_closed = closed
@@ -103,6 +102,6 @@ class _RequestSender(Sender):
             self._pending.answer(*messages.decode_reply(properties, body))
 
     async def close(self) -> None:
-        """Disconnects. What waits gets NoReply."""
+        """Disconnects. Requests that still wait for a reply get NoReply."""
         self._pending.close()
         await super().close()

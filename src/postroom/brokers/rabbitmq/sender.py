@@ -1,7 +1,7 @@
 """The sending side of publishing: one connection for all threads of the process, with a channel for each queue.
 
-The publishers' service thread writes to the connection itself, without a detour through the loop. The loop connects,
-declares what is missing, and learns what RabbitMQ has confirmed.
+The publishers' service thread writes directly to the socket, without waking the event loop. The loop connects,
+declares missing queues, and receives the publisher confirms.
 """
 
 import asyncio
@@ -20,25 +20,25 @@ from postroom.threads import Gate, new_lock
 from . import delays, topology, unroutable
 from .amqp.connection import Connection
 from .background import Background
-from .confirms import ConfirmChannel, Outcome, Outgoing
-from .connecting import CannotConnect, log, pauses
+from .confirms import ConfirmChannel, Outgoing, PublishResult
+from .connecting import CannotConnect, backoffs, log
 
-# How much may be sent and not yet confirmed; the rest waits.
+# Limits for messages that are sent but not yet confirmed. Further messages wait.
 MAX_UNCONFIRMED: Final = 2000
 MAX_UNCONFIRMED_BYTES: Final = 8 * 2**20
-# Messages that a queue has not confirmed when their publishers gave up: it may have no leader. After so many, further
-# publishes to it fail at once; and after more, the connection is given up, or RabbitMQ would soon read nothing from
-# it.
-MANY_ORPHANS: Final = 100
-TOO_MANY_ORPHANS: Final = 300
-# Seconds between attempts to connect, however many publishes wait: at least the first; while some wait, at most the
-# second. Between the two chance decides, or all processes of a fleet would come at once.
-SHORTEST_PAUSE: Final = 0.25
-LONGEST_WANTED: Final = 2.0
-ELECTION: Final = 0.5  # seconds in which a queue gets another leader
-# A channel costs the broker memory, and a connection has 2,047: queues beyond so many take turns.
-MOST_CHANNELS: Final = 1000
-FOR_DECLARING: Final = 47  # channels that are left to declarations
+# An orphan is a message that was still unconfirmed when its publisher gave up: its queue may have no leader. At the
+# first limit, publishes to that queue fail at once. At the second, the connection is aborted, because RabbitMQ would
+# soon stop reading from it.
+ORPHANS_TO_FAIL: Final = 100
+ORPHANS_TO_ABORT: Final = 300
+# Seconds between attempts to connect: the minimum, and the maximum while publishes are waiting. The backoff is random
+# between the two, so that the processes of a fleet do not all reconnect at once.
+MIN_BACKOFF: Final = 0.25
+MAX_BACKOFF_WHILE_WAITING: Final = 2.0
+ELECTION_DELAY: Final = 0.5  # seconds in which a queue gets another leader
+# A channel costs the broker memory, and a connection has 2,047. Beyond this limit, idle channels are closed.
+MAX_CHANNELS: Final = 1000
+RESERVED_CHANNELS: Final = 47  # channels that are left to declarations
 
 CLOSED: Final = "the connection was closed by this program"
 BLOCKED: Final = "it is low on memory or disk and has stopped all publishers"
@@ -47,8 +47,8 @@ UNSENT, SENT, CONFIRMED, FAILED, UNKNOWN = range(5)
 
 
 class Item(Outgoing, eq=False, kw_only=True):
-    """A message of a call. ``state`` is one of the constants above; ``why`` explains FAILED and UNKNOWN;
-    ``channel`` is what it was written to; ``again``: it is tried for the second time."""
+    """One message of a ``Call``. ``state`` is one of the constants above, and ``why`` explains FAILED and UNKNOWN.
+    ``channel`` is the channel that it was sent on. ``again`` is true for its second attempt."""
 
     call: "Call"
     state: int = UNSENT
@@ -58,23 +58,23 @@ class Item(Outgoing, eq=False, kw_only=True):
 
 
 class Call(Struct, eq=False):
-    """Messages that one thread publishes to a queue, and waits for until all are settled or it gives up. ``sender``
-    has taken them; ``why`` says what delays them."""
+    """A batch of messages for one queue. The publishing thread waits until all are settled or the deadline passes.
+    ``sender`` is set once the batch is submitted, and ``why`` explains a delay."""
 
     queue: str
     delayed: bool
-    keys: bool  # some of them have one, and go to shards
+    keys: bool  # some messages have keys, and go to shards
     deadline: float
-    left: int  # to be settled
-    settled: Gate  # opens when all are
+    left: int  # the number of unsettled items
+    settled: Gate  # opens when all items are settled
     items: list[Item] = []
-    urgent: set[str] = set()  # the places whose urgent events are among them
+    urgent: set[str] = set()  # the queues or shards for which it has urgent events
     sender: "Sender | None" = None
-    given_up: bool = False  # nothing of it is written from now on
+    given_up: bool = False  # none of its items is sent from now on
     why: str = ""
 
     def settle(self, item: Item, state: int, why: str) -> None:
-        """CONFIRMED, FAILED and UNKNOWN are final."""
+        """Gives an item its final state (CONFIRMED, FAILED or UNKNOWN). The last item wakes the publishing thread."""
         item.state, item.why = state, why
         self.left -= 1
         if self.left == 0:
@@ -88,30 +88,26 @@ class Part(Struct, eq=False):
     items: list[Item]
 
     def fail(self, why: str) -> None:
-        """As ``Call.settle``."""
         for item in self.items:
             self.call.settle(item, FAILED, why)
 
 
 class _Queue:
-    """What is published to one queue. ``scheduled``: it is in ``Sender._ready``, or on its way there."""
+    """The sender's state for one queue. ``scheduled`` is true while it is in ``Sender._ready`` or being prepared."""
 
     def __init__(self) -> None:
         self.waiting: deque[Part] = deque()
-        self.retried = 0  # parts at the beginning of these that were sent before
+        self.retried = 0  # how many parts at the front of ``waiting`` are retries
         self.scheduled = False
         self.declared = False
         self.sharded = False  # its delayed events reach their shards
-        self.urgent: dict[str, bool] = {}  # by place: whether urgent events have a queue of their own beside it
+        self.urgent: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
         self.channel: ConfirmChannel | None = None
 
 
 class Sender:
-    """``submit`` and ``forget`` are for the service thread; all else runs on the loop.
-
-    ``_lock`` guards the queues. It is held while an item becomes SENT, gets its number on the channel and is sent,
-    so that nobody sees one without the others.
-    """
+    """Sends messages and tracks their confirms. The service thread calls ``submit`` and ``forget``, and the rest runs
+    on the loop. ``_lock`` guards the queues, and makes it atomic to mark an item SENT, number it and write it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connect: Callable[[], Awaitable[Connection]]) -> None:
         self._loop = loop
@@ -119,19 +115,19 @@ class Sender:
         self._lock = new_lock()
         self._connection: Connection | None = None
         self._queues: dict[str, _Queue] = {}
-        self._ready: deque[_Queue] = deque()  # those that have something to send, in turn
-        self._opening = 0  # channels
+        self._ready: deque[_Queue] = deque()  # queues with messages to send, served round-robin
+        self._opening = 0  # channels that are being opened
         self._delays_declared = False
         self._closed = False
-        # Ever written, and ever settled: the difference is on its way. Only the loop changes the second.
+        # Running totals, whose difference is in flight. Only the loop changes the settled totals.
         self._written = self._written_bytes = 0
         self._settled = self._settled_bytes = 0
-        self._will_write = False  # in this turn of the loop
-        self._wanted = asyncio.Event()  # somebody waits for a connection
+        self._will_write = False  # a call of ``write`` is scheduled
+        self._wanted = asyncio.Event()  # a publish is waiting for a connection
         self._background = Background(loop)
 
     def submit(self, calls: Sequence[Call]) -> None:
-        """Sends what may be sent at once."""
+        """Queues the calls' messages, and immediately sends as many as possible."""
         with self._lock:
             for call in calls:
                 call.sender = self
@@ -147,13 +143,13 @@ class Sender:
                 self._loop.call_soon_threadsafe(self._wanted.set)
 
     def forget(self, call: Call) -> None:
-        """Its publisher has given up."""
+        """Drops a call whose publisher has given up waiting."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._forget, call)
 
     @property
     def blocked(self) -> bool:
-        """RabbitMQ reads nothing from publishers."""
+        """Whether RabbitMQ has blocked the connection because of a memory or disk alarm."""
         return self._connection is not None and self._connection.blocked
 
     # Writing: with the lock, on any thread
@@ -164,13 +160,13 @@ class Sender:
             self._ready.append(queue)
 
     def _room(self) -> int:
-        """How many more messages may be on their way."""
+        """Returns how many more messages may be in flight."""
         if self._written_bytes - self._settled_bytes >= MAX_UNCONFIRMED_BYTES:
             return 0
         return MAX_UNCONFIRMED - (self._written - self._settled)
 
     def _write(self) -> None:
-        """Sends what may be sent now, a part of each queue in turn, with one call of the system."""
+        """Sends as many waiting messages as the limits allow, round-robin by queue, in one system call."""
         connection = self._connection
         if connection is None or not connection.alive or connection.blocked:
             return
@@ -188,7 +184,7 @@ class Sender:
             else:
                 self._loop.call_soon_threadsafe(self._start_preparing, queue)
         if pieces and not connection.write(pieces):
-            # The connection is dead, but took no byte. So nothing is in doubt, and all of it goes out by the next.
+            # The connection is dead, but no byte was sent. So everything can safely be sent on the next one.
             for queue, part in reversed(sent):
                 for item in part.items:
                     item.state = UNSENT
@@ -201,15 +197,15 @@ class Sender:
 
     def _is_open(self, queue: _Queue, call: Call) -> bool:
         channel = queue.channel
-        if not queue.declared or channel is None or not channel.open or channel.orphans >= MANY_ORPHANS:
+        if not queue.declared or channel is None or not channel.open or channel.orphans >= ORPHANS_TO_FAIL:
             return False
         if call.urgent and not call.urgent <= queue.urgent.keys():
             return False
         return self._delays_declared or not call.delayed
 
     def _number(self, queue: _Queue, pieces: list[bytes]) -> list[tuple[_Queue, Part]]:
-        """Adds the frames of the first items of the first part, as many as there is room for; the others stay. Empty
-        if the call was given up."""
+        """Marks as many items of the queue's first part as fit as SENT, and appends their frames to ``pieces``.
+        Returns the part to send, or nothing if it is refused or its publisher has given up."""
         part, channel = queue.waiting.popleft(), queue.channel
         assert channel is not None
         queue.retried = 0
@@ -219,7 +215,7 @@ class Sender:
         if part.call.delayed and part.call.keys and not queue.sharded:
             for item in part.items:
                 item.key = topology.queue_of(item.key)
-        if part.call.urgent and not all(queue.urgent[place] for place in part.call.urgent):
+        if part.call.urgent and not all(queue.urgent[target] for target in part.call.urgent):
             for item in part.items:
                 item.key = item.key.replace(topology.URGENT, "")
         fitting, size = 0, 0
@@ -243,7 +239,7 @@ class Sender:
         return [(queue, part)]
 
     def write(self) -> None:
-        """Sends what may be sent now."""
+        """Calls ``_write`` with the lock held."""
         self._will_write = False
         with self._lock:
             self._write()
@@ -251,29 +247,29 @@ class Sender:
     # The connection
 
     async def run(self) -> None:
-        """Keeps a connection until cancelled."""
-        waits, wanted, said = pauses(), pauses(LONGEST_WANTED), ""
+        """Connects, and reconnects after every failure, until the task is cancelled."""
+        backoff, wanted, logged = backoffs(), backoffs(MAX_BACKOFF_WHILE_WAITING), ""
         while True:
             started = time.monotonic()
             try:
                 connection = await self._connect()
                 await self._use(connection)
             except (BrokerError, SettingsError) as error:
-                if str(error) != said:
-                    said = str(error)
-                    log.warning("%s", said)
+                if str(error) != logged:
+                    logged = str(error)
+                    log.warning("%s", logged)
                 self._explain(error)
             else:
-                if said:
+                if logged:
                     log.info("connected to RabbitMQ again")
-                waits, wanted, said = pauses(), pauses(LONGEST_WANTED), ""
+                backoff, wanted, logged = backoffs(), backoffs(MAX_BACKOFF_WHILE_WAITING), ""
                 why = await asyncio.shield(connection.lost)
                 self._lose()
                 log.warning("the publishing connection to RabbitMQ was lost: %s", why)
-            await self._pause(started, next(waits), next(wanted))
+            await self._back_off(started, next(backoff), next(wanted))
 
     async def close(self) -> None:
-        """Disconnects. What is not confirmed by then fails."""
+        """Disconnects. Messages that are not confirmed by then fail."""
         self._background.cancel()
         with self._lock:
             self._closed = True
@@ -295,7 +291,7 @@ class Sender:
         self._background.start(unroutable.free(connection, lambda _: self._connect()))
 
     def _lose(self) -> None:
-        """The connection is gone. Its channels have settled what was written; the rest waits for the next one."""
+        """Resets the state after a lost connection. Sent items are settled already, and unsent ones keep waiting."""
         with self._lock:
             self._connection, self._delays_declared = None, False
             for queue in self._queues.values():
@@ -303,17 +299,17 @@ class Sender:
                 queue.urgent.clear()
 
     def _explain(self, error: Exception) -> None:
-        """Tells those who wait why there is no connection. They fail now if waiting will not help."""
-        hopeless = not isinstance(error, CannotConnect) or error.permanent
+        """Records the connection error in all waiting calls, and fails them if the error is permanent."""
+        permanent = not isinstance(error, CannotConnect) or error.permanent
         with self._lock:
             for queue in self._queues.values():
                 for part in queue.waiting:
                     part.call.why = str(error)
-        if hopeless:
+        if permanent:
             self._fail(list(self._queues.values()))
 
     def _fail(self, queues: list[_Queue], why: str = "") -> None:
-        """What waits is not published."""
+        """Fails all unsent messages of these queues."""
         with self._lock:
             waiting = [part for queue in queues for part in queue.waiting]
             for queue in queues:
@@ -321,10 +317,10 @@ class Sender:
         for part in waiting:
             part.fail(why or part.call.why or CLOSED)
 
-    async def _pause(self, started: float, seconds: float, wanted: float) -> None:
-        """Until it is time for the next attempt: ``seconds``, or ``wanted`` if somebody wants to publish."""
+    async def _back_off(self, started: float, seconds: float, wanted: float) -> None:
+        """Sleeps for the backoff ``wanted``, and then for up to ``seconds`` more while no publish is waiting."""
         self._wanted.clear()
-        await asyncio.sleep(max(wanted, started + SHORTEST_PAUSE - time.monotonic()))
+        await asyncio.sleep(max(wanted, started + MIN_BACKOFF - time.monotonic()))
         if any(queue.waiting for queue in self._queues.copy().values()):
             return
         with suppress(TimeoutError):
@@ -337,7 +333,7 @@ class Sender:
         self._background.start(self._prepare(queue))
 
     async def _prepare(self, queue: _Queue) -> None:
-        """Declares what is missing, and opens a channel. Then what waits may be sent, or fails."""
+        """Declares the queue and opens its channel. Then sends its waiting messages, or fails them after an error."""
         connection, why = self._connection, ""
         with self._lock:
             calls = [part.call for part in queue.waiting]
@@ -355,9 +351,9 @@ class Sender:
             self._write()
 
     async def _open(self, queue: _Queue, connection: Connection, calls: list[Call]) -> None:
-        """Raises BrokerError."""
+        """Declares everything that these calls need, and opens a channel for the queue. Raises BrokerError."""
         channel = queue.channel
-        if channel is not None and channel.open and channel.orphans >= MANY_ORPHANS:
+        if channel is not None and channel.open and channel.orphans >= ORPHANS_TO_FAIL:
             raise BrokerError(
                 f"RabbitMQ has not confirmed {channel.orphans} earlier events: the queue may have no leader"
             )
@@ -365,8 +361,8 @@ class Sender:
             await topology.declare_queue(connection, calls[0].queue)
             if any(call.keys for call in calls):
                 queue.sharded = await topology.declare_shards(connection, calls[0].queue)
-        for place in {place for call in calls for place in call.urgent} - queue.urgent.keys():
-            queue.urgent[place] = await topology.declare_urgent(connection, place)
+        for target in {target for call in calls for target in call.urgent} - queue.urgent.keys():
+            queue.urgent[target] = await topology.declare_urgent(connection, target)
         delayed = not self._delays_declared and any(call.delayed for call in calls)
         if delayed:
             await delays.declare_ladder(connection)
@@ -385,31 +381,31 @@ class Sender:
 
     def _make_room(self, connection: Connection) -> None:
         """Closes some of the idle channels, if there are too many."""
-        most = min(MOST_CHANNELS, connection.max_channels - min(FOR_DECLARING, connection.max_channels // 2))
+        max_open = min(MAX_CHANNELS, connection.max_channels - min(RESERVED_CHANNELS, connection.max_channels // 2))
         with self._lock:
             opened = [(queue, queue.channel) for queue in self._queues.values() if queue.channel is not None]
-            surplus = len(opened) + self._opening - most
+            surplus = len(opened) + self._opening - max_open
             if surplus > 0:
                 idle = [(queue, channel) for queue, channel in opened if self._is_idle(channel)]
                 for queue, channel in random.sample(idle, min(surplus, len(idle))):
                     self._background.start(channel.close())
                     queue.channel = None
 
-    # What becomes of the messages
+    # Settling
 
-    def settled(self, item: Item, outcome: Outcome) -> None:
-        """What the confirm channel calls."""
+    def settled(self, item: Item, outcome: PublishResult) -> None:
+        """Settles or retries an item, when its ``ConfirmChannel`` reports the result."""
         call, channel = item.call, item.channel
         assert channel is not None
-        if item.state != SENT:  # _forget has written it off, or _write has taken it back
+        if item.state != SENT:  # _forget has made it an orphan, or _write has reset it
             channel.orphans -= 1
             return
         self._count_settled(item)
-        if outcome is Outcome.CONFIRMED:
+        if outcome is PublishResult.CONFIRMED:
             call.settle(item, CONFIRMED, "")
-        elif outcome is Outcome.LOST:
+        elif outcome is PublishResult.LOST:
             call.settle(item, UNKNOWN, f"{channel.end} before RabbitMQ confirmed")
-        elif outcome is Outcome.REFUSED:
+        elif outcome is PublishResult.REFUSED:
             self._refused(item, channel)
         elif item.again:
             call.settle(
@@ -417,7 +413,7 @@ class Sender:
                 FAILED,
                 "RabbitMQ has no such queue: it was deleted, or this account may not make it (postroom declare)",
             )
-        else:  # somebody deleted the queue or its binding: declare it again, once
+        else:  # the queue or its binding was deleted: declare it again, once
             item.returned = False
             self._queues[call.queue].declared = False
             self._queues[call.queue].urgent.clear()
@@ -425,8 +421,8 @@ class Sender:
             self._retry(item)
 
     def _refused(self, item: Item, channel: ConfirmChannel) -> None:
-        """Tries once more, on another channel. One that was opened while a node of the cluster died may believe, as
-        long as that node is down, that the queue's leader is there. Then RabbitMQ refuses all that comes by it."""
+        """Retries a nacked item once, on a new channel. A channel that was opened while a cluster node died may keep
+        looking for the queue's leader on that node, and RabbitMQ then nacks everything on the channel."""
         queue = self._queues[item.call.queue]
         with self._lock:
             if queue.channel is channel:
@@ -434,13 +430,13 @@ class Sender:
         if self._is_idle(channel) and channel.open:
             self._background.start(channel.close())
         if item.again:
-            item.call.settle(item, FAILED, Outcome.REFUSED.value)
+            item.call.settle(item, FAILED, PublishResult.REFUSED.value)
         else:
             item.state = UNSENT
-            self._loop.call_later(ELECTION, self._retry, item)
+            self._loop.call_later(ELECTION_DELAY, self._retry, item)
 
     def _retry(self, item: Item) -> None:
-        """Sends it again, before what has not been sent yet."""
+        """Sends the item again, ahead of the messages that have not been sent yet."""
         item.again, item.state = True, UNSENT
         with self._lock:
             queue = self._queues[item.call.queue]
@@ -458,7 +454,7 @@ class Sender:
             self._loop.call_soon(self.write)
 
     def _forget(self, call: Call) -> None:
-        """The publisher has given up. What is not written never will be; what is written may never be confirmed."""
+        """Drops the unsent items of an abandoned call, and counts its unconfirmed items as orphans."""
         for item in call.items:
             if item.state == SENT:
                 item.state = UNKNOWN
@@ -469,7 +465,7 @@ class Sender:
             queue = self._queues.get(call.queue, _Queue())
             queue.waiting = deque(part for part in queue.waiting if not part.call.given_up)
             connection, channel = self._connection, queue.channel
-        if connection is not None and channel is not None and channel.orphans > TOO_MANY_ORPHANS:
+        if connection is not None and channel is not None and channel.orphans > ORPHANS_TO_ABORT:
             connection.abort(
                 f"RabbitMQ did not confirm {channel.orphans} events of {call.queue!r}: it may have no leader"
             )

@@ -1,12 +1,12 @@
-"""The shards of a queue in one session: which of them it takes from, and how it gives one up.
+"""Decides which shards of a queue a session consumes, and hands shards over between sessions.
 
-A queue with ``order_by`` or limits has 16 shards, and all events of a key go to the same one. A shard is taken from
-by one session at a time. Each session takes up shards that nobody consumes until it has its share of them, and gives
-up what it has beyond that, so the shares adapt when sessions come and go. If two take up one shard at the same time,
-RabbitMQ hands its events to one of them only, so the order is kept, and the other one gives it up.
+A queue with ``order_by`` or limits has 16 shards, and all events of a key go to the same shard. Each session takes
+unconsumed shards until it has its share, and gives up any beyond that, so the shares adapt as sessions come and go.
+Shards have a single active consumer. If two sessions take the same shard, RabbitMQ delivers to only one of them,
+which keeps the order, and the other gives the shard up.
 
-The urgent events of a shard are in a second queue, for which RabbitMQ may choose the other session. So a session
-passes urgent events on only after an event from the shard itself has shown that it is the shard's active consumer.
+A shard's urgent events are in a second queue, whose active consumer may be the other session. So a session passes
+urgent events on only after a delivery from the shard itself has proved that it is the shard's active consumer.
 """
 
 import asyncio
@@ -24,52 +24,49 @@ from .declaring import probably_exists
 from .declaring import queue as declared
 from .subscription import Owner, Subscription, Tag
 
-WINDOW: Final = 256
-"""How many events of a shard are in hand at most. If so many wait behind one that is retried, the other keys of its
-shard wait too."""
+SHARD_PREFETCH: Final = 256
+"""The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
 
-TURN: Final = 1.0  # seconds, on average, between two adjustments of the shares
-LEAVING: Final = 0.02  # seconds between looks whether all that is worked on has ended
-LOOKED_AT: Final = 8  # shards whose consumers are counted in one adjustment
-TAKEOVER: Final = 3.0
-"""Seconds for which a session passes nothing on from a shard whose events another consumer had in hand. If that one
-has lost its connection, it needs this time to stop them."""
+REBALANCE_INTERVAL: Final = 1.0  # seconds, on average
+DRAIN_INTERVAL: Final = 0.02  # seconds between checks whether a shard's running events have ended
+MAX_SHARDS_CHECKED: Final = 8  # shards whose consumers are counted in one rebalancing
+TAKEOVER_DELAY: Final = 3.0
+"""Seconds for which a session holds back a shard's events if another consumer had some of them in hand. That consumer
+may have lost its connection, and needs this time to stop them."""
 
-STANDBY: Final = 2.0
-"""Seconds for which a session with urgent events of a shard waits for an event from the shard itself. If none comes,
+STANDBY_TIMEOUT: Final = 2.0
+"""Seconds that a session with a shard's urgent events waits for a delivery from the shard itself. If none arrives,
 another session is the active consumer."""
 
-MOVES: Final = 3
-"""When a shard is given up, RabbitMQ counts a return for each event that was in hand. So many returns after the first
-do not mean a crash yet."""
+FREE_REDELIVERIES: Final = 3
+"""Redeliveries after the first that do not count as crashes. Giving up a shard redelivers every event in hand."""
 
 
 class Shard(Subscription):
-    """The subscription to one shard. To give the shard up, it waits until none of its events is being worked on, and
-    closes the channel: then all that was in hand returns in its order. If it cancelled the consumer, lowered the
-    prefetch or returned a single event, another consumer could get later events of a key before earlier ones."""
+    """The subscription to one shard. To give the shard up, it waits until none of its events is running and then
+    closes the channel, which requeues all deliveries in order. Cancelling the consumer, lowering the prefetch or
+    requeueing a single event could let another consumer get the later events of a key before the earlier ones."""
 
     def __init__(self, queue: str, events_of: str, session: Owner) -> None:
         self._kept = 0  # events that the listener gave back, or never got
         self._leaving = False
         self._waiting: list[Delivery] = []  # in hand, and not passed on yet
         self._deadline: asyncio.TimerHandle | None = None  # of that wait
-        self._probe: str | None = None  # the id of the urgent event that was moved into the shard
-        self._had: dict[tuple[str, int], Tag] = {}  # recent deliveries, by the event's id and its returns
+        self._probe: str | None = None  # the id of the urgent event that was moved into the shard: see ``align``
+        self._recent: dict[tuple[str, int], Tag] = {}  # recent deliveries, by the event's id and its returns
         self._inherited = False  # events have come that another consumer had in hand
         self._taken_over = 0.0  # when the former consumer has stopped its events, by the loop's clock
         self._urgent_keys = (topology.urgent(queue).encode(), delays.word(topology.urgent(queue)).encode())
         super().__init__(queue, session)
         self.events_of = events_of
-        self.came = False  # an event, since the last adjustment
-        self._active = False  # an event has come from the shard itself, so RabbitMQ gives them to no other consumer
-        self.beyond = 1  # whatever the limits let start may start
+        self.received = False  # an event has arrived since the last rebalancing
+        self._active = False  # a delivery from the shard itself has proved that this is the active consumer
+        self.beyond = 1  # always take urgent events: the limits decide which events start
 
     @property
     def idle(self) -> bool:
-        """This session does not take from it. It may have a channel for it: if the shard was given up before the
-        subscription."""
-        return self.wanted is None and self._consumer is None and not self.doubtful
+        """Whether this session does not consume the shard. A channel may be left from an abandoned attempt."""
+        return self.wanted is None and self._consumer is None and not self.unresponsive
 
     @property
     def in_hand(self) -> int:
@@ -77,24 +74,23 @@ class Shard(Subscription):
 
     @property
     def free(self) -> bool:
-        """As for any subscription; but RabbitMQ owes nothing to a consumer that may not be the active one."""
+        """Whether RabbitMQ may deliver more. False until this session is known to be the single active consumer."""
         return self._active and super().free
 
     def give_back(self, tags: Sequence[Tag]) -> None:
-        """Returns these events by giving up the whole shard, so that their order stays."""
+        """Requeues these deliveries by giving up the whole shard, which preserves their order."""
         self._kept += sum(self.holds(tag) for tag in tags)
         if not self._leaving:
             self.give_up()
 
     def give_up(self) -> None:
-        """Takes no more from it."""
+        """Stops consuming the shard, once its running events have ended."""
         self.wanted = None
         self._session.realign(self)
 
     async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Waits until the shard has all acknowledgements: see ``Channel.close``. The consumer must not be cancelled
-        for that, because what is on its way to it would return before the rest does. So a second one subscribes,
-        which gets nothing, and is cancelled."""
+        """Waits until the shard has all acknowledgements (see ``Channel.close``). Cancelling the real consumer would
+        requeue its deliveries in flight ahead of the rest, so this adds a standby consumer and cancels that."""
         if consumer is not None:
             standby = self._next_tag()
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
@@ -107,21 +103,21 @@ class Shard(Subscription):
     def _clear(self) -> None:
         super()._clear()
         self._kept = 0
-        self.came = self._active = self._inherited = False
+        self.received = self._active = self._inherited = False
         self._probe = None
         self._end_wait()
 
     def _on_messages(self, channel: Channel, taken: list[Delivered]) -> None:
         if channel is not self._channel:
             return
-        self.came = True
+        self.received = True
         if not self._active and not all(key.endswith(self._urgent_keys) for *_, key in taken):
             self._active = True
-            self._taken_over = channel.connection.loop.time() + TAKEOVER
+            self._taken_over = channel.connection.loop.time() + TAKEOVER_DELAY
         super()._on_messages(channel, taken)
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
-        """Keeps the events until this session is the only one that works on the shard."""
+        """Passes the deliveries on, or holds them back until no other session can be working on the shard."""
         loop = asyncio.get_running_loop()
         self._note_returns(deliveries)
         if self._leaving or self.wanted is None or self.paused is not False:
@@ -129,7 +125,7 @@ class Shard(Subscription):
             return
         if not self._active:
             self._waiting += deliveries
-            self._deadline = self._deadline or loop.call_later(STANDBY, self.give_up)
+            self._deadline = self._deadline or loop.call_later(STANDBY_TIMEOUT, self.give_up)
             self._session.realign(self)
             return
         deliveries = self._end_wait() + deliveries
@@ -143,27 +139,27 @@ class Shard(Subscription):
             super()._pass_on(deliveries)
 
     def _note_returns(self, deliveries: list[Delivery]) -> None:
-        """Notices events that another consumer had last, and takes ``MOVES`` off their returns."""
+        """Detects events that another consumer had last, and subtracts ``FREE_REDELIVERIES`` from their counts."""
         for delivery in deliveries:
             count = delivery.returns
-            self._had[delivery.message.id, count] = delivery.tag
+            self._recent[delivery.message.id, count] = delivery.tag
             if count:
-                self._inherited = self._inherited or (delivery.message.id, count - 1) not in self._had
-                delivery.returns = max(1, count - MOVES)
-        if len(self._had) > 4 * WINDOW:
-            self._had = {event: tag for event, tag in self._had.items() if self.holds(tag)}
+                self._inherited = self._inherited or (delivery.message.id, count - 1) not in self._recent
+                delivery.returns = max(1, count - FREE_REDELIVERIES)
+        if len(self._recent) > 4 * SHARD_PREFETCH:
+            self._recent = {event: tag for event, tag in self._recent.items() if self.holds(tag)}
 
     def _end_wait(self) -> list[Delivery]:
-        """Removes and returns the events that wait."""
+        """Removes and returns the deliveries that were held back."""
         if self._deadline is not None:
             self._deadline.cancel()
         waiting, self._waiting, self._deadline = self._waiting, [], None
         return waiting
 
     async def align(self, connection: Connection) -> None:
-        """Also finds out whether this session is the active consumer, if only urgent events have come. RabbitMQ does
-        not tell that. So if the shard is empty, the first urgent event moves there, where only that consumer gets
-        it."""
+        """Aligns the subscription. If only urgent events have arrived, also tests whether this session is the single
+        active consumer, which RabbitMQ does not report: if the shard is empty, the first urgent event is moved into
+        it, where only the active consumer receives it."""
         await super().align(connection)
         if self._needs_probe:
             ready, _ = await self._session.count(connection, self.queue)
@@ -177,7 +173,7 @@ class Shard(Subscription):
         return bool(self._waiting) and not self._active and self._probe is None and self.aligned
 
     async def _declare(self, connection: Connection) -> None:
-        # The share has declared all of them. That takes long, and need not be done for each.
+        # ``Share`` has declared all shards. That is slow, so it is repeated only if this one is missing.
         if not await probably_exists(declared(self.queue, {}), connection):
             await topology.declare_shards(connection, self.events_of)
 
@@ -188,7 +184,7 @@ class Shard(Subscription):
         try:
             self._session.listener.recalled(self.events_of, lambda delivery: delivery.tag.subscription is self)
             while channel is self._channel and self._acks.in_hand > self._kept:
-                await asyncio.sleep(LEAVING)
+                await asyncio.sleep(DRAIN_INTERVAL)
             if channel is self._channel:
                 await self.close()
         finally:
@@ -199,65 +195,65 @@ class Shard(Subscription):
 
 
 class Share:
-    """One session's share of the shards of a queue. ``inlet`` is its subscription to the queue itself, where events
-    without a key wait. ``window``: how many events of a shard are in hand at most."""
+    """One session's share of a queue's shards. ``main`` is the subscription to the main queue, which has the events
+    without a key. ``prefetch`` is the prefetch of each shard."""
 
-    def __init__(self, inlet: Subscription, shards: list[Shard], window: int, session: Owner) -> None:
-        self._inlet = inlet
+    def __init__(self, main: Subscription, shards: list[Shard], prefetch: int, session: Owner) -> None:
+        self._main = main
         self.shards = shards
-        self._window = window
+        self._prefetch = prefetch
         self._session = session
         self._membership: Channel | None = None
-        self.gets_delayed = False  # events straight from the delay queues
+        self.gets_delayed = False  # the delay queues can route directly to the shards
 
     @property
     def joined(self) -> bool:
-        """This session is counted as one that takes shards."""
+        """Whether this session consumes the members queue, and so counts when the shards are divided."""
         return self._membership is not None and self._membership.open
 
-    async def look(self, connection: Connection) -> None:
-        """Takes up shards, or gives some up. Raises BrokerError."""
-        if self._inlet.wanted is None or self._inlet.paused is not False:
+    async def rebalance(self, connection: Connection) -> None:
+        """Takes or gives up shards to reach this session's share. Raises BrokerError."""
+        if self._main.wanted is None or self._main.paused is not False:
             if self._membership is not None:
                 await self._membership.close()
             return
         if not self.joined:
             await self._join(connection)
-        _, sessions = await self._session.count(connection, topology.members(self._inlet.queue))
+        _, sessions = await self._session.count(connection, topology.members(self._main.queue))
         share = math.ceil(len(self.shards) / max(1, sessions))
         mine = [shard for shard in self.shards if shard.wanted is not None]
-        quiet = [shard for shard in mine if not shard.came and not shard.in_hand]
+        quiet = [shard for shard in mine if not shard.received and not shard.in_hand]
         for shard in mine:
-            shard.came = False
+            shard.received = False
         if len(mine) > share:
             for shard in sorted(mine, key=lambda shard: shard.in_hand)[: len(mine) - share]:
                 shard.give_up()
         elif len(mine) < share:
             await self._take_up(share - len(mine), connection)
         elif quiet and await self._take_up(1, connection):
-            # Some shard had no consumer, so another may have two. The second gets nothing, and may be this session.
+            # A shard had no consumer, so another may have two, and this session may be the inactive one.
             random.choice(quiet).give_up()
 
-    async def _take_up(self, most: int, connection: Connection) -> int:
-        """Takes up shards that nobody consumes. RabbitMQ counts only the active consumer of a shard."""
+    async def _take_up(self, limit: int, connection: Connection) -> int:
+        """Takes up to ``limit`` unconsumed shards, and returns how many. RabbitMQ counts only active consumers."""
         free = [shard for shard in self.shards if shard.idle]
         taken = 0
-        for shard in random.sample(free, min(len(free), LOOKED_AT)):
-            if taken == most:
+        for shard in random.sample(free, min(len(free), MAX_SHARDS_CHECKED)):
+            if taken == limit:
                 break
             _, consumers = await self._session.count(connection, shard.queue)
-            if not consumers and self._inlet.wanted is not None:
+            if not consumers and self._main.wanted is not None:
                 taken += 1
-                shard.paused = self._inlet.paused
-                shard.wanted = self._window
+                shard.paused = self._main.paused
+                shard.wanted = self._prefetch
                 self._session.realign(shard)
         return taken
 
     async def _join(self, connection: Connection) -> None:
-        self.gets_delayed = await topology.declare_shards(connection, self._inlet.queue)
+        self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
         self._membership = await connection.channel()
         await self._membership.call(
             "basic_consume",
-            queue=topology.members(self._inlet.queue),
+            queue=topology.members(self._main.queue),
             consumer_tag=self._session.name,
         )

@@ -1,11 +1,11 @@
 """Streams: append-only logs that RabbitMQ replicates (https://www.rabbitmq.com/docs/streams).
 
-What its readers must know, and the documentation does not say:
-- A subscription that starts at an offset which has been deleted starts silently at the oldest entry. One that starts
-  beyond the end gets nothing. So after a lost connection the last known entry is read again, and compared.
+Readers depend on this undocumented behaviour:
+- A subscription at a deleted offset silently starts at the oldest entry, and one beyond the end gets nothing. So
+  after a lost connection, the last known entry is read again and compared.
 - Offsets have gaps, so counting them does not show whether an entry is missing.
-- Only nodes that have a replica of a stream hand it out. In a cluster of more than three nodes, some have none.
-- Entries that are not confirmed can be lost when a node dies. Postroom's publishers always wait for that.
+- Only nodes with a replica of a stream can serve it. In a cluster of more than three nodes, some have none.
+- Unconfirmed entries can be lost when a node dies. Postroom's publishers always wait for the publisher confirm.
 """
 
 import asyncio
@@ -23,15 +23,15 @@ from .amqp import frames
 from .amqp.connection import Connection, NotFound
 from .amqp.frames import Delivered
 from .browse import OFFSET, Browser
-from .connecting import Connect, Suits, log, pauses
+from .connecting import Connect, NodeCheck, backoffs, log
 
-AT_ONCE: Final = 5000  # entries sent ahead of their acknowledgement
-FIRST_WITHIN: Final = 5.0  # seconds in which an entry that exists is delivered
-EMPTY_AFTER: Final = 0.5  # seconds without the newest entry: there is none
+PREFETCH: Final = 5000
+DELIVERY_TIMEOUT: Final = 5.0  # seconds in which an entry that exists is delivered
+EMPTY_TIMEOUT: Final = 0.5  # seconds without a delivery after which a stream counts as empty
 
 
-def has_replica(stream: str) -> Suits:
-    """For ``connect``: finds a node that hands out the stream. If there is no such stream yet, any node will do."""
+def has_replica(stream: str) -> NodeCheck:
+    """Returns a check for ``connect`` that accepts nodes that serve the stream, or all if it does not exist."""
 
     async def ask(connection: Connection) -> None:
         with suppress(NotFound):
@@ -41,21 +41,21 @@ def has_replica(stream: str) -> Suits:
 
 
 async def newest(connection: Connection, stream: str) -> Entry:
-    """As ``last``, of a stream that is made if it does not exist. Raises BrokerError."""
+    """Declares the stream and returns its ``last`` entry. Raises BrokerError."""
     await topology.declare_stream(connection, stream)
     return await last(connection, stream)
 
 
 async def last(connection: Connection, stream: str) -> Entry:
-    """The newest entry, or one shortly before it: RabbitMQ starts at the beginning of the last block it has written.
-    An empty stream gets a first entry. Raises BrokerError."""
+    """Returns the newest entry or one shortly before it, because RabbitMQ starts at the beginning of the last chunk.
+    Adds a first entry to an empty stream. Raises BrokerError."""
     browser = await Browser.on(connection, stream, 1, "last")
-    taken = await browser.page(silence=EMPTY_AFTER)
+    taken = await browser.page(timeout=EMPTY_TIMEOUT)
     if not taken:
         browser.channel.publish(
             topology.EXCHANGE, stream, b"null", message_id=new_id(), delivery_mode=2, timestamp=int(time.time())
         )
-        taken = await browser.page(silence=FIRST_WITHIN)
+        taken = await browser.page(timeout=DELIVERY_TIMEOUT)
     if not taken:
         raise BrokerError(f"RabbitMQ does not hand out the stream {stream!r}: it may have no leader")
     await browser.channel.close()
@@ -63,7 +63,7 @@ async def last(connection: Connection, stream: str) -> Entry:
 
 
 class RabbitMQStreamReader:
-    """See ``brokers.base.StreamReader``."""
+    """Implements ``brokers.base.StreamReader``."""
 
     def __init__(self, stream: str, start: int | datetime, connect: Connect) -> None:
         self.lost_since: float | None = time.monotonic()
@@ -73,15 +73,14 @@ class RabbitMQStreamReader:
         self._connect = connect
         self._connection: Connection | None = None
         self._browser: Browser | None = None
-        self._last: Entry | None = None  # of those that were read
+        self._last: Entry | None = None  # the last entry that was read
 
     async def read(self) -> list[Entry]:
-        """As ``StreamReader.read``."""
         taken: list[Delivered] = []
         while not taken:
             browser = self._browser or await self._open()
             try:
-                taken = await browser.page(silence=None)
+                taken = await browser.page(timeout=None)
             except BrokerError:
                 self._browser = None
         read = entries(browser, taken)
@@ -89,7 +88,6 @@ class RabbitMQStreamReader:
         return read
 
     async def close(self) -> None:
-        """Disconnects."""
         if self._connection is not None:
             await self._connection.close()
 
@@ -97,7 +95,7 @@ class RabbitMQStreamReader:
         """Subscribes, on a new connection, and tries until it succeeds. Raises StreamChanged."""
         if self.lost_since is None:
             self.lost_since = time.monotonic()
-        said, waits = "", pauses()
+        logged, backoff = "", backoffs()
         while True:
             try:
                 if self._connection is not None:
@@ -107,15 +105,15 @@ class RabbitMQStreamReader:
             except StreamChanged:
                 raise
             except (BrokerError, SettingsError) as error:
-                # Once it has worked, it will again: passwords and names of hosts are changed while programs run.
+                # After a first success no error is permanent: passwords and host names change while programs run.
                 if not self._worked and (isinstance(error, SettingsError) or error.permanent):
                     raise
-                if str(error) != said:
-                    said = str(error)
-                    log.warning("stream %s: %s; trying again until it succeeds", self._stream, said)
-                await asyncio.sleep(next(waits))
+                if str(error) != logged:
+                    logged = str(error)
+                    log.warning("stream %s: %s; trying again until it succeeds", self._stream, logged)
+                await asyncio.sleep(next(backoff))
             else:
-                if said:
+                if logged:
                     log.info("stream %s: connected to RabbitMQ again", self._stream)
                 self.lost_since, self._worked = None, True
                 return self._browser
@@ -124,13 +122,13 @@ class RabbitMQStreamReader:
         await topology.declare_stream(connection, self._stream)
         last = self._last
         start = self._start if last is None else last.offset
-        browser = await Browser.on(connection, self._stream, AT_ONCE, start)
+        browser = await Browser.on(connection, self._stream, PREFETCH, start)
         browser.channel.on_cancelled = lambda: connection.abort(f"RabbitMQ ended the subscription to {self._stream}")
         if last is None:
             return browser
-        taken = await browser.page(1, FIRST_WITHIN)
+        taken = await browser.page(1, DELIVERY_TIMEOUT)
         if not taken:
-            # Or RabbitMQ has just started, and hands nothing out yet: that is a BrokerError.
+            # RabbitMQ may just have started and deliver nothing yet. Then this raises BrokerError.
             await newest(connection, self._stream)
             taken = await browser.page(1, 0)
         if not taken:
@@ -142,7 +140,7 @@ class RabbitMQStreamReader:
 
 
 def entries(browser: Browser, page: list[Delivered]) -> list[Entry]:
-    """The entries of a page. RabbitMQ may send as many more."""
+    """Acknowledges a page of deliveries, so that RabbitMQ sends more, and returns them as entries."""
     channel = browser.channel
     channel.connection.write([frames.ack(channel.number, page[-1][0], multiple=True)])
     return [_entry(each) for each in page]
@@ -158,5 +156,5 @@ def _entry(delivered: Delivered) -> Entry:
 
 
 def moment(seconds_ago: float) -> datetime:
-    """The time so many seconds ago, as a start."""
+    """Returns the time ``seconds_ago``, as a starting point for reading a stream."""
     return datetime.fromtimestamp(time.time() - seconds_ago, UTC)

@@ -1,5 +1,4 @@
-"""A session's subscription to one queue: a channel, the consumer on it, and the deliveries that are not settled
-yet."""
+"""A session's subscription to one queue: a channel, the AMQP consumer on it, and the unsettled deliveries."""
 
 import asyncio
 import re
@@ -17,19 +16,18 @@ from . import messages, topology
 from .amqp import frames
 from .amqp.connection import Channel, Connection, NotPermitted
 from .amqp.frames import Delivered
-from .connecting import pauses
+from .connecting import backoffs
 
-TOGETHER: Final = 100  # acknowledgements that are sent at once without waiting for more
-GATHERING: Final = 0.005  # seconds in which acknowledgements are gathered
-ALONE: Final = 0.05  # seconds that an acknowledgement waits for earlier deliveries, to be sent together with theirs
-LONGEST_PAUSE: Final = 15.0  # between attempts to subscribe
-BUSY: Final = 0.25  # seconds without room and without progress, after which urgent events are left to others
-SOUND: Final = 5.0  # seconds after which a subscription that is lost counts as the first in a row
+ACK_BATCH_SIZE: Final = 100  # this many acknowledgements are sent without waiting for more
+ACK_BATCH_DELAY: Final = 0.005  # seconds for which acknowledgements are collected
+MAX_ACK_DELAY: Final = 0.05  # seconds that an acknowledgement waits to be sent with those of earlier deliveries
+MAX_BACKOFF: Final = 15.0  # between attempts to subscribe
+BUSY_TIMEOUT: Final = 0.25  # seconds at full prefetch without progress; then other consumers get urgent events
+HEALTHY_AFTER: Final = 5.0  # a subscription that lasted this many seconds resets the backoff
 
 
-# RabbitMQ takes an event back that a consumer does not acknowledge within its consumer_timeout. Postroom's consumers
-# ask for the longest one that every version takes, in milliseconds: the worker's own time limit decides how long a
-# job runs.
+# RabbitMQ redelivers an event that is not acknowledged within consumer_timeout. We ask for the largest value that
+# every version accepts, in milliseconds, so that only the worker's own time limit ends a job.
 CONSUMER_TIMEOUT: Final = 2**31 - 1
 DEFAULT_TIMEOUT: Final = 1800.0  # seconds: RabbitMQ's own setting. A client cannot read it
 LIFTED_SINCE: Final = (4, 3)  # from this version on, a consumer may set its own
@@ -38,13 +36,13 @@ _SETTING: Final = (
     "set consumer_timeout in rabbitmq.conf to more milliseconds than a job takes (consumer_timeout = 86400000 is a"
     " day) and restart the node, or, from RabbitMQ 3.12 on, set a policy with consumer-timeout"
 )
-ADVICE: Final = (
+TIMEOUT_ADVICE: Final = (
     f". A job took longer than that. It goes on, and its outcome counts when the event comes back; {_SETTING}"
 )
 
 
 class Tag(Struct, eq=False):
-    """The broker's handle of a delivery: a number that means something on one channel only."""
+    """A delivery tag, with the channel on which it is valid."""
 
     subscription: "Subscription"
     channel: Channel
@@ -66,22 +64,22 @@ class Owner(Protocol):
 
 
 class Subscription:
-    """``wanted`` is the prefetch that the session asks for, or None for no deliveries; ``align`` tells RabbitMQ."""
+    """Consumes one queue. The session sets ``wanted`` to a prefetch, or to None to stop, and ``align`` applies it."""
 
     def __init__(self, queue: str, session: Owner) -> None:
         self.queue = queue
-        self.events_of = queue  # what the listener knows it by
+        self.events_of = queue  # the queue's name for the listener
         self.wanted: int | None = None
         self.beyond = 0  # see ``Session.subscribe``
         self.paused: bool | None = None  # not known yet
-        self.told_paused = False
-        self.asking = asyncio.Lock()  # so that answers are taken in the order of the questions
-        self.doubtful = False  # the queue did not answer the last time, so it is tried apart before ``align``
+        self.reported_paused = False
+        self.asking = asyncio.Lock()  # keeps the checks for a pause in order
+        self.unresponsive = False  # the queue timed out, so it is probed on another connection first
         self._session = session
         self._void: asyncio.Future[None] | None = None
-        self.attempt: asyncio.TimerHandle | None = None  # to take from it again
+        self.attempt: asyncio.TimerHandle | None = None  # the next attempt to subscribe
         self._since = 0.0  # when the subscription was confirmed
-        self._waits = pauses(LONGEST_PAUSE)
+        self._backoff = backoffs(MAX_BACKOFF)
         self._align_lock = asyncio.Lock()
         self._consumers = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -94,9 +92,9 @@ class Subscription:
         self._channel = None
         self._consumer: str | None = None
         self._limit: int | None = None
-        # Whether there is a queue for urgent events. None: not known.
+        # Whether the urgent queue exists, or None if that is unknown.
         self.has_urgent: bool | None = False if self._may_not_take_urgent else None
-        self._urgent: str | None = None  # the consumer of that queue
+        self._urgent: str | None = None  # the consumer tag for that queue
         self._holding_back = self._changes = False
         self._acks = Acks()
         self._late: list[int] = []  # suspects that came after the subscription had ended
@@ -106,7 +104,7 @@ class Subscription:
         self._cancel_busy()
 
     def lose(self) -> Channel | None:
-        """All that was delivered is void. Returns the channel, which must be closed if the broker has not done so."""
+        """Invalidates all deliveries. Returns the channel, which the caller must close if it is still open."""
         channel = self._channel
         self._clear()
         if self._void is not None:
@@ -116,7 +114,7 @@ class Subscription:
 
     @property
     def void(self) -> "asyncio.Future[None]":
-        """Done when what is in hand now becomes void."""
+        """A future that completes when the current deliveries become invalid."""
         if self._void is None:
             self._void = asyncio.get_running_loop().create_future()
         return self._void
@@ -127,17 +125,17 @@ class Subscription:
 
     @property
     def aligned(self) -> bool:
-        """RabbitMQ knows what is wanted."""
+        """Whether the prefetch in RabbitMQ matches ``wanted`` and ``paused``."""
         limit = self.wanted if self.paused is False else None
         return not self._align_lock.locked() and self._limit == limit
 
     @property
     def free(self) -> bool:
-        """It is subscribed, and the broker may hand out more to it."""
+        """Whether the subscription is active and below its prefetch, so that RabbitMQ may deliver more."""
         unsettled = self._acks.in_hand + self._acks.unsent
         return self._limit is not None and self.aligned and unsettled < self._limit
 
-    # What is consumed
+    # Subscribing
 
     async def align(self, connection: Connection) -> None:
         """Subscribes, cancels or changes the prefetch, as ``wanted`` says. Raises BrokerError."""
@@ -163,7 +161,7 @@ class Subscription:
     async def _open(self, connection: Connection) -> None:
         await self._declare(connection)
         channel = await connection.channel()
-        # Without a code the connection is gone, and all queues with it.
+        # Code 0 means a lost connection, which the session handles for all queues.
         channel.on_closed = lambda reason: self._on_lost(channel, str(reason)) if reason.code else None
         channel.on_messages = lambda taken: self._on_messages(channel, taken)
         channel.on_cancelled = lambda: self._on_lost(channel, "RabbitMQ ended the subscription")
@@ -188,7 +186,7 @@ class Subscription:
         self._since = self._channel.connection.loop.time()
 
     def _next_tag(self) -> str:
-        # A tag is never used twice on a channel: RabbitMQ 3.10 closes the connection over it (541).
+        # Never reuse a consumer tag on a channel: RabbitMQ 3.10 would close the connection (541).
         self._consumers += 1
         return f"{self._session.name}-{self._consumers}"
 
@@ -197,11 +195,11 @@ class Subscription:
         arguments = {"x-consumer-timeout": CONSUMER_TIMEOUT}
         await self._channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
 
-    # Urgent events have a queue of their own. A second consumer on the same channel takes them, with as large a
-    # prefetch. So they arrive also while the first one may hold no more.
+    # Urgent events have their own queue. A second AMQP consumer on the same channel reads it, with the same prefetch,
+    # so they still arrive when the first consumer's prefetch is full.
 
     def look_for_urgent(self) -> None:
-        """Somebody may have made that queue. ``align`` looks."""
+        """Makes the next ``align`` check whether the urgent queue has been created."""
         if not self._may_not_take_urgent:
             self.has_urgent = self.has_urgent or None
 
@@ -217,7 +215,7 @@ class Subscription:
             self._urgent = self._next_tag()
             try:
                 await self._consume_from(name, self._urgent)
-            except NotPermitted:  # which costs the channel, so it is tried once
+            except NotPermitted:  # this closes the channel, so it is tried only once
                 self._may_not_take_urgent = True
                 raise
         elif self._busy is None:
@@ -230,23 +228,22 @@ class Subscription:
 
     @property
     def _takes_urgent(self) -> bool:
-        """Whether an urgent event could start soon. If all that are in hand run, others may be free earlier."""
+        """Whether an urgent event could start soon. If not, another consumer may be able to start it earlier."""
         return self._limit is not None and (self.beyond > 0 or self._acks.in_hand < self._limit)
 
     def _room_changed(self) -> None:
-        """An event was delivered or settled."""
+        """Starts or stops consuming urgent events as needed, after an event was delivered or settled."""
         if not self.has_urgent:
             return
         self._cancel_busy()
         if self._takes_urgent and self._urgent is None:
-            # An acknowledgement makes room for the next event. So it waits until RabbitMQ knows whether that may be
-            # urgent.
+            # An acknowledgement triggers the next delivery. Hold it back until that can be an urgent event.
             self._holding_back = True
             self._session.realign(self)
         elif not self._takes_urgent and self._urgent is not None:
-            # RabbitMQ counts a return for what is on its way to a cancelled consumer, and two returns make a suspect.
-            # So the subscription stays while events keep finishing.
-            self._busy = asyncio.get_running_loop().call_later(BUSY, self._stayed_busy)
+            # RabbitMQ counts a redelivery for events in flight to a cancelled consumer, and two redeliveries make a
+            # suspect. So the subscription stays while events keep finishing.
+            self._busy = asyncio.get_running_loop().call_later(BUSY_TIMEOUT, self._stayed_busy)
 
     def _stayed_busy(self) -> None:
         self._busy = None
@@ -257,15 +254,15 @@ class Subscription:
             self._busy.cancel()
             self._busy = None
 
-    def pause(self) -> float:
-        """Seconds until the next attempt to subscribe: few after a subscription that lasted, then more and more."""
-        if self._since and asyncio.get_running_loop().time() - self._since > SOUND:
-            self._waits = pauses(LONGEST_PAUSE)
+    def next_backoff(self) -> float:
+        """Returns the seconds until the next attempt to subscribe. They grow with each failure in a row."""
+        if self._since and asyncio.get_running_loop().time() - self._since > HEALTHY_AFTER:
+            self._backoff = backoffs(MAX_BACKOFF)
         self._since = 0.0
-        return next(self._waits)
+        return next(self._backoff)
 
     async def _cancel(self, consumer: str | None) -> None:
-        """Deliveries in hand stay. Those on their way still arrive, or RabbitMQ returns them and counts that."""
+        """Cancels an AMQP consumer. Held deliveries stay valid. Those in flight arrive or count as redelivered."""
         assert self._channel is not None
         if consumer == self._consumer:
             self._consumer, self._limit = None, None
@@ -273,10 +270,10 @@ class Subscription:
         await self._channel.call("basic_cancel", consumer_tag=consumer)
 
     async def _change(self, limit: int) -> None:
-        """A consumer keeps its prefetch to its end, so a new consumer takes over.
+        """Changes the prefetch by replacing the AMQP consumer, because a consumer's prefetch is fixed.
 
-        Meanwhile no acknowledgements are sent. So the old one gets no further events, and all that was sent to it has
-        arrived when RabbitMQ confirms the new one. Otherwise RabbitMQ would count them as returned.
+        Acknowledgements are held back meanwhile, so the old consumer gets no new events, and none is in flight to it
+        once RabbitMQ confirms the new one. Otherwise RabbitMQ would count those events as redelivered.
         """
         old = self._consumer
         self._holding_back = self._changes = True
@@ -305,17 +302,17 @@ class Subscription:
         self._session.arrived(deliveries)
 
     def _give_late_back(self, deliveries: list[Delivery]) -> list[Delivery]:
-        """These came after the subscription had ended. The suspects among them are left for the listener, which
-        replaces them by copies, because older versions count RabbitMQ's return as a crash."""
+        """Requeues events that arrived after unsubscribing, except for suspects, which it returns. The listener
+        replaces those by copies, because older versions of Postroom count a redelivery as a crash."""
         marked = [each for each in deliveries if h.marked(each.message.headers)]
         self._late = [tag for tag in self._late if tag in self._acks] + [each.tag.number for each in marked]
         self._session.give_back([each for each in deliveries if not h.marked(each.message.headers)])
         return marked
 
-    # What is settled
+    # Settling
 
     def finish(self, tags: Sequence[Tag]) -> None:
-        """Acknowledges them soon. Void tags are ignored: a late acknowledgement can lose an event."""
+        """Acknowledges the deliveries in the next batch. Skips invalid tags, because their ack can lose an event."""
         channel = self._channel
         if channel is not None and channel.open:
             numbers = [tag.number for tag in tags if tag.channel is channel]
@@ -324,8 +321,8 @@ class Subscription:
             self._send_soon()
 
     def replaced(self, tag: Tag) -> None:
-        """Acknowledges it at once, because its copy is already in the queue: it may run now, and kill this process.
-        So one more event may come before urgent ones."""
+        """Acknowledges a delivery immediately, because its copy is already queued and may run and kill this process.
+        As a result, one more ordinary event may arrive before urgent ones."""
         channel = self._channel
         if channel is None or self._changes or not self.holds(tag):
             self.finish([tag])
@@ -335,14 +332,14 @@ class Subscription:
             self._room_changed()
 
     def reject(self, tag: Tag) -> None:
-        """Has RabbitMQ itself make it a dead letter, as it is."""
+        """Rejects a delivery, so that RabbitMQ dead-letters it unchanged."""
         if self._channel is not None and self.holds(tag):
             self._acks.drop(tag.number)
             self._channel.reject(tag.number)
             self._room_changed()
 
     def give_back(self, tags: Sequence[Tag]) -> None:
-        """Returns them to their places in the queue."""
+        """Requeues the deliveries."""
         held = [tag.number for tag in tags if self.holds(tag)]
         for number in held:
             self._acks.drop(number)
@@ -355,19 +352,19 @@ class Subscription:
             channel.connection.write([frames.requeue(channel.number, number) for number in numbers])
 
     async def give_back_when_aligned(self, tags: Sequence[Tag]) -> None:
-        """As ``give_back``, but after RabbitMQ has ended or narrowed the subscription. Before, it would hand them to
-        this consumer again, and count that too."""
+        """Requeues the deliveries once a running ``align`` has finished. Any earlier, RabbitMQ would redeliver them
+        to this consumer, and count that too."""
         async with self._align_lock:
             self.give_back(tags)
 
     def _send_soon(self) -> None:
-        """Sends acknowledgements: at once if there are many, or nothing else is in hand; else within 5 ms."""
+        """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms."""
         if self._holding_back:
             return
-        if self._acks.unsent >= TOGETHER or self._acks.in_hand == 0:
+        if self._acks.unsent >= ACK_BATCH_SIZE or self._acks.in_hand == 0:
             self.send()
         elif self._timer is None and self._channel is not None and self._acks.unsent:
-            self._timer = self._channel.connection.loop.call_later(GATHERING, self.send)
+            self._timer = self._channel.connection.loop.call_later(ACK_BATCH_DELAY, self.send)
 
     def send(self) -> None:
         """Sends the acknowledgements that are due."""
@@ -381,7 +378,7 @@ class Subscription:
         self._acknowledge(channel, loop.time())
         due = self._acks.next_due()
         if due is not None:
-            self._timer = loop.call_at(max(due, loop.time() + GATHERING), self.send)
+            self._timer = loop.call_at(max(due, loop.time() + ACK_BATCH_DELAY), self.send)
 
     def _acknowledge(self, channel: Channel, now: float) -> None:
         prefix, alone = self._acks.take(now)
@@ -391,7 +388,7 @@ class Subscription:
             channel.connection.write(written)
 
     async def close(self) -> None:
-        """Sends all acknowledgements and gives the rest back."""
+        """Sends all acknowledgements and closes the channel, which requeues the other deliveries."""
         channel, consumer = self._channel, self._consumer
         if channel is None or not channel.open:
             return
@@ -401,10 +398,10 @@ class Subscription:
             self._clear()
             await channel.close()
         except BrokerError:
-            return  # gone anyway, and all that was in hand with it
+            return  # the channel is closed anyway
 
     async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Ends the subscription, and waits until the listener has replaced the marked events that came late."""
+        """Cancels the AMQP consumer, and waits until the listener has replaced the suspects that arrived late."""
         self.wanted = None
         if consumer is not None:
             await self._cancel(consumer)  # see Channel.close
@@ -413,45 +410,42 @@ class Subscription:
 
 
 class Acks:
-    """The delivery tags of one channel that are not settled yet, and which of them can be acknowledged together.
-    Numbers in, numbers out."""
+    """Tracks the unsettled delivery tags of one channel, and which of them one ``multiple`` ack can cover."""
 
     def __init__(self) -> None:
-        self._order: deque[int] = deque()  # of delivery; settled ones stay while they are behind an unfinished one
+        self._order: deque[int] = deque()  # in delivery order; settled tags stay while behind an unfinished one
         self._in_hand: set[int] = set()
-        self._finished: OrderedDict[int, float] = OrderedDict()  # and when, earliest first
+        self._finished: OrderedDict[int, float] = OrderedDict()  # tag: when it finished, earliest first
 
     def __contains__(self, tag: int) -> bool:
         return tag in self._in_hand
 
     @property
     def in_hand(self) -> int:
-        """How many are neither finished nor settled otherwise."""
         return len(self._in_hand)
 
     @property
     def unsent(self) -> int:
-        """How many are finished and not yet taken."""
+        """The number of finished deliveries whose acknowledgements have not been sent."""
         return len(self._finished)
 
     def delivered(self, tags: Sequence[int]) -> None:
-        """These are in hand now, in this order."""
         self._order.extend(tags)
         self._in_hand.update(tags)
 
     def finish(self, tags: Iterable[int], now: float) -> None:
-        """Those of them that are in hand are to be acknowledged."""
+        """Marks the tags as ready to be acknowledged. Ignores tags that are not in hand."""
         finished = self._in_hand.intersection(tags)
         self._in_hand -= finished
         self._finished.update(dict.fromkeys(sorted(finished), now))
 
     def drop(self, tag: int) -> None:
-        """It has been settled in another way."""
+        """Forgets a tag that the caller settles by itself."""
         self._in_hand.remove(tag)
 
     def take(self, now: float) -> tuple[int | None, list[int]]:
-        """What to acknowledge: the last tag of a prefix that is finished whole, if there is one, and the tags
-        that have waited too long behind an unfinished one. They count as sent."""
+        """Removes and returns the tags to acknowledge now: one for a ``multiple`` ack, or None, and a list of tags
+        that have waited too long behind an unfinished delivery and need an ack each."""
         prefix = None
         order, in_hand, finished = self._order, self._in_hand, self._finished
         while order and order[0] not in in_hand:
@@ -461,27 +455,27 @@ class Acks:
         alone = []
         while self._finished:
             tag, since = next(iter(self._finished.items()))
-            if now - since < ALONE:
+            if now - since < MAX_ACK_DELAY:
                 break
             del self._finished[tag]
             alone.append(tag)
         return prefix, alone
 
     def next_due(self) -> float | None:
-        """When the earliest unsent one will have waited long enough; None when there is none."""
+        """Returns when the oldest unsent acknowledgement is due, or None if there is none."""
         for since in self._finished.values():
-            return since + ALONE
+            return since + MAX_ACK_DELAY
         return None
 
 
-def numbers(version: str) -> tuple[int, ...]:
-    """The first two: 3 and 10 of ``3.10.8``."""
+def parse_version(version: str) -> tuple[int, ...]:
+    """Returns the major and minor version: ``(3, 10)`` for ``3.10.8``."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
 def in_hand_limit(version: str) -> InHandLimit | None:
-    """The limit of a RabbitMQ of this version; None if Postroom's consumers can lift it."""
-    if numbers(version) >= LIFTED_SINCE:
+    """Returns the acknowledgement timeout of this RabbitMQ version, or None if consumers can override it."""
+    if parse_version(version) >= LIFTED_SINCE:
         return None
     return InHandLimit(
         DEFAULT_TIMEOUT,

@@ -1,9 +1,9 @@
-"""Notes of the suspects that have begun to run alone.
+"""Records which suspects (events that may have crashed a consumer) have started to run in isolation.
 
-RabbitMQ counts a return for an event whenever a subscription or a connection ends, so that count does not show that
-the event has killed its consumer. Nor can the headers of an event in hand be changed. So a consumer writes a note
-to a queue before it starts a suspect, and whoever receives the suspect again looks for that note. A suspect that has
-an outcome is deleted or replaced by a copy of another generation, so no note is ever withdrawn.
+RabbitMQ counts a redelivery whenever a subscription or connection ends, so that count does not prove a crash. Nor can
+the headers of a delivered event be changed. So a consumer writes a note to a queue before it starts a suspect, and
+the next consumer that receives the suspect looks for the note. Notes are never deleted, because a suspect that
+finishes is deleted or replaced by a copy of another generation.
 """
 
 import asyncio
@@ -21,21 +21,22 @@ from . import browse, topology
 from .amqp.connection import Connection, NotPermitted
 from .confirms import ConfirmChannel
 from .connecting import Connect, log
-from .declaring import QUORUM, make
+from .declaring import QUORUM, declare_all
 from .declaring import queue as declared
 
 QUEUE: Final = "postroom.suspects"
-MOST: Final = 1000  # notes; RabbitMQ drops the oldest
-WITHIN: Final = 10.0  # seconds to write or read
+MAX_NOTES: Final = 1000  # RabbitMQ drops the oldest
+NOTES_TIMEOUT: Final = 10.0  # seconds to write or read
 
 
 async def declare(connection: Connection) -> None:
-    """Declares the queue for the notes. The exchanges exist. Raises BrokerError."""
-    await make(connection, [declared(QUEUE, {**QUORUM, "x-max-length": MOST}, [(topology.EXCHANGE, QUEUE)])])
+    """Declares the queue for the notes. The exchanges must exist. Raises BrokerError."""
+    notes = declared(QUEUE, {**QUORUM, "x-max-length": MAX_NOTES}, [(topology.EXCHANGE, QUEUE)])
+    await declare_all(connection, [notes])
 
 
 class SuspectNotes:
-    """Each use has a connection of its own, so that neither an alarm nor a queue without a leader affects others."""
+    """Writes and reads notes, each time on a new connection, so that an alarm or a lost leader blocks only that."""
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
@@ -45,7 +46,7 @@ class SuspectNotes:
         """Notes that this event is about to run alone. Returns False, and logs why, if that fails."""
         note = Message(_note_id(delivery), b"null", {}, time.time())
         try:
-            async with asyncio.timeout(WITHIN), await self._connect("suspects") as connection:
+            async with asyncio.timeout(NOTES_TIMEOUT), await self._connect("suspects") as connection:
                 await declare(connection)
                 await (await ConfirmChannel.on(connection)).republish(note, {}, topology.EXCHANGE, QUEUE)
         except (BrokerError, SettingsError, TimeoutError) as error:
@@ -55,8 +56,8 @@ class SuspectNotes:
         return True
 
     async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Those of these events that have begun to run alone. None of them if the notes cannot be read at the moment.
-        All of them if this account may not use notes, because an event that kills consumers must still be buried."""
+        """Returns the deliveries that have a note, or none if the notes are unavailable. Returns all of them if this
+        account may not use notes, because an event that kills consumers must still be buried."""
         noted: set[str] = set()
 
         async def collect(notes: list[tuple[str, Message]]) -> list[SweepAction]:
@@ -64,7 +65,7 @@ class SuspectNotes:
             return [SweepAction.KEEP] * len(notes)
 
         try:
-            async with self._reading, asyncio.timeout(WITHIN), await self._connect("suspects") as connection:
+            async with self._reading, asyncio.timeout(NOTES_TIMEOUT), await self._connect("suspects") as connection:
                 await declare(connection)
                 await browse.visit(connection, QUEUE, collect)
         except (BrokerError, SettingsError, TimeoutError) as error:

@@ -1,9 +1,8 @@
-"""The exchanges and queues of Postroom in a broker, and what they are called.
+"""Names and declares Postroom's exchanges and queues.
 
-The arguments of a queue are constants. No setting of a program becomes one: RabbitMQ refuses a declaration
-that differs from the first, so that a change would stop half the processes of a rolling deployment.
-
-An account that may not declare finds that everything exists: see ``declaring.make``.
+Queue arguments are constants and never come from settings. RabbitMQ refuses a declaration that differs from the
+first, so a changed setting would stop half the processes of a rolling deployment. For accounts that may not declare,
+see ``declaring.declare_all``.
 """
 
 import asyncio
@@ -20,15 +19,15 @@ from postroom.wire.message import Header
 
 from . import delays
 from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted
-from .declaring import QUORUM, Thing, exchange, make, probably_exists
+from .declaring import QUORUM, Declaration, declare_all, exchange, probably_exists
 from .declaring import queue as declared
 
 EXCHANGE: Final = "postroom"
 CONTROL: Final = "postroom.control"
-LONGEST_NAME: Final = 150  # bytes; a routing key has 255, and a delayed event's begins with 50 of its own
+MAX_NAME_SIZE: Final = 150  # bytes; a routing key has 255, and a delayed event's begins with 50 of its own
 
 SHARDS: Final = 16
-"""Of each queue whose events have keys. The number is in their names: with another one they would be others."""
+"""The number of shards of a queue with keys. It is part of their names, so another number would mean other queues."""
 
 # Constants, as for queues. RabbitMQ deletes whole segments only, so these are small.
 STREAM: Final[dict[str, Any]] = {
@@ -43,67 +42,63 @@ RECENT: Final = {**STREAM, "x-max-length-bytes": 400_000_000}
 
 URGENT: Final = "postroom.urgent."
 
-RESTARTING: Final = 5.0
-"""Seconds in which a node that has just started finds its streams. Until then it says that they are not there."""
+RESTART_TIMEOUT: Final = 5.0
+"""Seconds that a node needs after its start to find its streams. Until then it reports them as not found."""
 
 
 def dead(queue: str) -> str:
-    """The queue for the dead letters of ``queue``."""
+    """Returns the name of the dead-letter queue of ``queue``."""
     return queue + DEAD_SUFFIX
 
 
 def shard(queue: str, number: int) -> str:
-    """One of the queues among which the keys of a queue are spread."""
     return f"{queue}.{SHARDS}.{number}"
 
 
 def shards(queue: str) -> list[str]:
-    """All of them."""
     return [shard(queue, number) for number in range(SHARDS)]
 
 
 def members(queue: str) -> str:
-    """The queue, always empty, whose consumers are those that share the shards of ``queue``."""
+    """Returns the name of the empty queue whose consumer count is the number of sessions that share the shards."""
     return f"{queue}.{SHARDS}.members"
 
 
-def place(queue: str, headers: Mapping[str, Header]) -> str:
-    """Where an event of ``queue`` waits: in the shard of its key, or in the queue itself if it has none."""
+def target(queue: str, headers: Mapping[str, Header]) -> str:
+    """Returns the RabbitMQ queue for an event of ``queue``: the shard of its key, or ``queue`` if it has no key."""
     number = h.shard(headers, SHARDS)
     return queue if number is None else shard(queue, number)
 
 
 def queue_of(name: str) -> str:
-    """The queue whose events wait in this one of RabbitMQ's queues: itself, or the one that it is a shard of, or has
-    the urgent events of."""
+    """Returns the Postroom queue that a RabbitMQ queue (a main queue, shard or urgent queue) belongs to."""
     name = name.removeprefix(URGENT)
     queue, _, number = name.rpartition(f".{SHARDS}.")
     return queue if queue and number.isdecimal() else name
 
 
-def urgent(place: str) -> str:
-    """Where urgent events wait, beside ``place``. It exists since the first of them was published."""
-    return URGENT + place
+def urgent(target: str) -> str:
+    """Returns the name of the queue for the urgent events of a main queue or shard. It is declared on first use."""
+    return URGENT + target
 
 
 def marker(queue: str) -> str:
-    """The exchange that exists while ``queue`` is paused."""
+    """Returns the name of the exchange that exists while ``queue`` is paused."""
     return f"postroom.paused.{queue}"
 
 
-def sweeping(queue: str) -> str:
-    """The queue, always empty, that exists while a program looks at the dead letters of ``queue``."""
+def lock_queue(queue: str) -> str:
+    """Returns the name of the exclusive queue that serves as the lock for browsing ``queue``."""
     return f"postroom.sweeping.{queue}"
 
 
-def main_queue(queue: str, *further: tuple[str, str]) -> Thing:
-    """The queue of this name. ``further`` bindings come before the one for delayed events."""
-    bindings = [(EXCHANGE, queue), *further, (delays.DUE, delays.due_binding(queue))]
+def main_queue(queue: str, *extra: tuple[str, str]) -> Declaration:
+    """Returns the declaration of a main queue. ``extra`` bindings come before the one for delayed events."""
+    bindings = [(EXCHANGE, queue), *extra, (delays.DUE, delays.due_binding(queue))]
     return declared(queue, _main_arguments(queue), bindings)
 
 
-def dead_queue(queue: str) -> Thing:
-    """The queue for its dead letters."""
+def dead_queue(queue: str) -> Declaration:
     return declared(dead(queue), QUORUM, [(EXCHANGE, dead(queue))])
 
 
@@ -119,23 +114,23 @@ def _main_arguments(queue: str) -> dict[str, Any]:
 
 
 async def declare_exchanges(connection: Connection) -> None:
-    """What all queues share, except for the delay queues. Raises BrokerError."""
-    await make(connection, [exchange(EXCHANGE, "direct"), exchange(delays.DUE, "topic")])
+    """Declares the exchanges that all queues share, except those of the delay queues. Raises BrokerError."""
+    await declare_all(connection, [exchange(EXCHANGE, "direct"), exchange(delays.DUE, "topic")])
 
 
 async def declare_control(connection: Connection) -> None:
-    """The exchange that carries notices to consumers. Raises BrokerError."""
-    await make(connection, [exchange(CONTROL, "fanout")])
+    """Declares the exchange that carries notices to consumers. Raises BrokerError."""
+    await declare_all(connection, [exchange(CONTROL, "fanout")])
 
 
 async def declare_stream(connection: Connection, stream: str) -> None:
-    """A stream and its binding, and the exchanges. Raises BrokerError."""
+    """Declares the shared exchanges, a stream and its binding. Raises BrokerError."""
     await declare_exchanges(connection)
     arguments = RECENT if stream.endswith(RECENT_SUFFIX) else STREAM
-    until = connection.loop.time() + RESTARTING
+    until = connection.loop.time() + RESTART_TIMEOUT
     while True:
         try:
-            await make(connection, [declared(stream, arguments, [(EXCHANGE, stream)])])
+            await declare_all(connection, [declared(stream, arguments, [(EXCHANGE, stream)])])
             return
         except NotFound:
             if connection.loop.time() > until:
@@ -144,66 +139,66 @@ async def declare_stream(connection: Connection, stream: str) -> None:
 
 
 async def declare_queue(connection: Connection, queue: str) -> None:
-    """A queue, its dead letters and their bindings, or a stream; the exchanges exist. Raises BrokerError."""
+    """Declares a stream, or a queue with its dead-letter queue. The exchanges must exist. Raises BrokerError."""
     if is_stream(queue):
         await declare_stream(connection, queue)
         return
-    if not queue or len(queue.encode()) > LONGEST_NAME or queue.startswith("amq."):
+    if not queue or len(queue.encode()) > MAX_NAME_SIZE or queue.startswith("amq."):
         raise BrokerError(
-            f"{queue!r} cannot be a queue's name on RabbitMQ: 1 to {LONGEST_NAME} bytes, not starting with amq."
+            f"{queue!r} cannot be a queue's name on RabbitMQ: 1 to {MAX_NAME_SIZE} bytes, not starting with amq."
         )
-    # In this order, because another process that finds the last one publishes at once, perhaps before the flush: by
-    # then RabbitMQ must have written the first.
+    # The order matters: a process that finds the last queue publishes at once, perhaps before the flush. By then
+    # RabbitMQ must have written the first queue to disk.
     key = delays.due_binding(queue)
     await _make_known(connection, key, [main_queue(queue, (delays.KNOWN, key)), dead_queue(queue)])
 
 
 async def declare_shards(connection: Connection, queue: str) -> bool:
-    """What a queue whose events have keys has beside itself: see ``shards``. Returns whether delayed events reach
-    the shards: not if another account declares them, perhaps with an older version. Raises BrokerError."""
+    """Declares a queue's shards and its members queue. Returns whether delayed events are known to reach the shards:
+    False if another account declares them, perhaps with an older version. Raises BrokerError."""
     arguments = {**_main_arguments(queue), "x-single-active-consumer": True}
-    things = [
+    declarations = [
         declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, delays.due_binding(name))])
         for name in shards(queue)
     ]
-    things.append(declared(members(queue), QUORUM))
+    declarations.append(declared(members(queue), QUORUM))
     all_shards = delays.due_binding(queue) + f".{SHARDS}.*"
-    return await _make_known(connection, all_shards, things)
+    return await _make_known(connection, all_shards, declarations)
 
 
-async def _make_known(connection: Connection, key: str, things: list[Thing]) -> bool:
-    """Makes queues that are bound to ``delays.KNOWN``, and has that get the events with this routing key. An older
-    version has not made this exchange. If this account may not either, the queues do without. Returns whether this
-    account could do all of it. Raises BrokerError."""
-    with_known = [delays.known(key), *things]
+async def _make_known(connection: Connection, key: str, declarations: list[Declaration]) -> bool:
+    """Declares queues that are bound to ``delays.KNOWN``, and routes the events with this key to that exchange. If
+    the exchange is missing (older versions lack it) and this account may not create it, the queues are not bound to
+    it. Returns whether this account could declare everything. Raises BrokerError."""
+    with_known = [delays.known(key), *declarations]
     try:
-        return await make(connection, with_known, needed=things)
+        return await declare_all(connection, with_known, needed=declarations)
     except NotFound:
         try:
             await delays.declare_unroutable(connection)
         except BrokerError:  # this account may make its own queues only
-            await make(connection, [_without_known(thing) for thing in things])
+            await declare_all(connection, [_without_known(declaration) for declaration in declarations])
             return False
-        return await make(connection, with_known, needed=things)
+        return await declare_all(connection, with_known, needed=declarations)
 
 
-def _without_known(thing: Thing) -> Thing:
-    return structs.replace(thing, bindings=[each for each in thing.bindings if each[0] != delays.KNOWN])
+def _without_known(declaration: Declaration) -> Declaration:
+    return structs.replace(declaration, bindings=[each for each in declaration.bindings if each[0] != delays.KNOWN])
 
 
-async def declare_urgent(connection: Connection, place: str) -> bool:
-    """The queue for the urgent events of ``place``, a queue or a shard. If it is new, tells the consumers. Returns
-    false if this account may not make it: then they wait with the others. Raises BrokerError."""
-    queue, name = queue_of(place), urgent(place)
+async def declare_urgent(connection: Connection, target: str) -> bool:
+    """Declares the urgent queue of a main queue or shard, and notifies the consumers if it is new. Returns False if
+    this account may not create it: urgent events then wait with the others. Raises BrokerError."""
+    queue, name = queue_of(target), urgent(target)
     arguments = _main_arguments(queue)
-    if place != queue:
+    if target != queue:
         arguments["x-single-active-consumer"] = True
-        await declare_urgent(connection, queue)  # so that one look tells whether there are any
+        await declare_urgent(connection, queue)  # so that checking one queue shows whether any urgent queue exists
     due = delays.due_binding(name)
-    thing = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due)])
-    new = not await probably_exists(thing, connection)
+    declaration = declared(name, arguments, [(EXCHANGE, name), (delays.KNOWN, due)])
+    new = not await probably_exists(declaration, connection)
     try:
-        await make(connection, [delays.known(due), thing], needed=[thing])
+        await declare_all(connection, [delays.known(due), declaration], needed=[declaration])
     except BrokerError as error:
         if isinstance(error, NotFound) or isinstance(error.__cause__, NotPermitted):
             return False
@@ -214,14 +209,14 @@ async def declare_urgent(connection: Connection, place: str) -> bool:
 
 
 async def notify(connection: Connection, queue: str) -> None:
-    """Has the consumers of this queue look what has changed. They also look by themselves, each minute."""
+    """Tells the queue's consumers to check for a pause and for urgent queues. They also poll every minute."""
     with suppress(ChannelClosed):  # there was never a consumer, or this account may not write to it
         async with await connection.channel() as channel:
             channel.publish(CONTROL, "", queue.encode(), content_type="text/plain", type="pause")
 
 
 async def counts(connection: Connection, queue: str) -> tuple[int, int]:
-    """Ready events and consumers. Raises MissingQueue."""
+    """Returns a queue's numbers of ready events and consumers. Raises MissingQueue."""
     numbers = await connection.counts(queue)
     if numbers is None:
         raise MissingQueue(
@@ -231,10 +226,10 @@ async def counts(connection: Connection, queue: str) -> tuple[int, int]:
 
 
 async def may_use(connection: Connection, name: str) -> bool:
-    """Whether this one of RabbitMQ's queues exists, and this account may take from it. Raises BrokerError."""
+    """Returns whether this RabbitMQ queue exists and this account may consume it. Raises BrokerError."""
     with suppress(NotPermitted):
         return await connection.counts(name) is not None
-    # See ``Thing.exists``. If an event comes of this subscription, it returns.
+    # See ``Declaration.exists``. Closing the channel requeues any event that this subscription receives.
     try:
         async with await connection.channel() as channel:
             await channel.call("basic_qos", prefetch_count=1)

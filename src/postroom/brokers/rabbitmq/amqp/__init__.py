@@ -1,5 +1,4 @@
-"""AMQP 0-9-1 on an asyncio loop: connections and their channels. It knows RabbitMQ, and nothing of Postroom.
+"""An AMQP 0-9-1 client for asyncio (https://www.rabbitmq.com/resources/specs/amqp0-9-1.pdf).
 
-pika encodes and decodes what is rare. What comes with every event is done here, by fixed offsets.
-https://www.rabbitmq.com/resources/specs/amqp0-9-1.pdf
+For speed, it encodes and decodes the frames that every event needs by itself. pika handles all other methods.
 """

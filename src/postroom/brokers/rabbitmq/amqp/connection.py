@@ -14,11 +14,11 @@ from . import frames
 from .frames import MAX_FRAME_SIZE, Decoder, Receiver, Transport, ignore
 from .names import Names
 
-MOST_CHANNELS: Final = 65_535  # the broker may lower it
+MAX_CHANNELS: Final = 65_535  # the broker may lower it
 REPLY_TIMEOUT: Final = 10.0  # for each request to the broker
-# In heartbeats. RabbitMQ sends something twice in each (https://www.rabbitmq.com/docs/heartbeats).
-SILENCE: Final = 1.5
-TICK: Final = 0.25
+# Both in heartbeat intervals. RabbitMQ sends twice per interval (https://www.rabbitmq.com/docs/heartbeats).
+MAX_SILENCE: Final = 1.5
+HEARTBEAT_TICK: Final = 0.25
 
 _CAPABILITIES = dict.fromkeys(
     (
@@ -34,9 +34,8 @@ _HEARTBEAT = frame.Heartbeat().marshal()
 
 
 class Connection:
-    """``lost`` is done, with the reason, as soon as the connection has ended. ``blocked``: the broker
-    is low on memory or disk, and reads nothing more from a connection that has published; ``on_unblocked`` is called
-    when that is over."""
+    """An AMQP connection. When it ends, the future ``lost`` gets the reason. ``blocked`` is true during a memory or
+    disk alarm, when RabbitMQ stops reading from publishing connections. ``on_unblocked`` is called afterwards."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         self.loop = loop
@@ -49,7 +48,7 @@ class Connection:
         self.max_frame = MAX_FRAME_SIZE
         self.max_channels = 0
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
-        self._room = asyncio.Semaphore(0)  # for more channels
+        self._free_channels = asyncio.Semaphore(0)  # counts the unused channel numbers
         self._control = Channel(self, 0)
         self._channels = {0: self._control}
         self._decoder = Decoder(self._channels, self._on_method)
@@ -57,26 +56,26 @@ class Connection:
         self.write = self._transport.write
 
     async def greet(self) -> None:
-        """Begins the conversation: the broker says its version. Raises BrokerError."""
+        """Sends the protocol header and reads the broker's version. Raises BrokerError."""
         start = await self._control.ask(frame.ProtocolHeader(), "the greeting")
         self.version = str(start.server_properties.get("version", ""))
 
     async def log_in(
         self, user: str, password: str, vhost: str, heartbeat: int, name: str, namespace: str = ""
     ) -> None:
-        """After ``greet``. ``name`` is shown in RabbitMQ's list of connections; ``heartbeat`` is in seconds. Raises
-        ChannelClosed with the broker's code if it refuses."""
+        """Logs in, after ``greet``. ``name`` appears in RabbitMQ's list of connections, and ``heartbeat`` is in
+        seconds. Raises ChannelClosed with the reply code if the broker refuses."""
         self.names = Names(namespace)
         properties = {"product": "Postroom", "connection_name": name, "capabilities": _CAPABILITIES}
         tune = await self._control.ask(
             spec.Connection.StartOk(properties, "PLAIN", f"\0{user}\0{password}"), "the login"
         )
         self.max_frame = min(tune.frame_max or MAX_FRAME_SIZE, MAX_FRAME_SIZE)
-        self.max_channels = min(tune.channel_max or MOST_CHANNELS, MOST_CHANNELS)
-        self._room = asyncio.Semaphore(self.max_channels)
+        self.max_channels = min(tune.channel_max or MAX_CHANNELS, MAX_CHANNELS)
+        self._free_channels = asyncio.Semaphore(self.max_channels)
         self._control.send(spec.Connection.TuneOk(self.max_channels, self.max_frame, heartbeat))
         await self._control.ask(spec.Connection.Open(vhost), "connection.open")
-        self._beat(heartbeat, self.loop.time(), 0)
+        self._heartbeat(heartbeat, self.loop.time(), 0)
 
     @property
     def alive(self) -> bool:
@@ -84,15 +83,14 @@ class Connection:
 
     @property
     def max_properties(self) -> int:
-        """Bytes of a message's properties, which travel in one frame. Over a longer one RabbitMQ closes the
-        connection."""
-        return self.max_frame - frames.AROUND_PROPERTIES
+        """The size limit for a message's properties. RabbitMQ closes the connection if they exceed one frame."""
+        return self.max_frame - frames.PROPERTIES_OVERHEAD
 
     async def channel(self, call_timeout: float = REPLY_TIMEOUT) -> "Channel":
-        """A new channel. If the broker allows no more of them, waits until one is closed. Raises BrokerError."""
+        """Opens a channel. If ``channel_max`` is reached, waits until another one is closed. Raises BrokerError."""
         try:
             async with asyncio.timeout(REPLY_TIMEOUT):
-                await self._room.acquire()
+                await self._free_channels.acquire()
         except TimeoutError:
             raise BrokerError(
                 f"RabbitMQ allows {self.max_channels} channels on a connection, and all are in use: raise channel_max"
@@ -108,7 +106,7 @@ class Connection:
         return channel
 
     async def find(self, kind: str, name: str) -> Any:
-        """As ``Channel.find``. Raises BrokerError."""
+        """Calls ``Channel.find`` on a temporary channel. Raises BrokerError."""
         channel = await self.channel()
         found = await channel.find(kind, name)
         if found is not None:
@@ -116,18 +114,17 @@ class Connection:
         return found
 
     async def counts(self, queue: str) -> tuple[int, int] | None:
-        """Ready messages and consumers of a queue; None if it does not exist. Raises BrokerError."""
+        """Returns a queue's numbers of ready messages and consumers, or None if it does not exist."""
         found = await self.find("queue", queue)
         return None if found is None else (found.message_count, found.consumer_count)
 
     def abort(self, why: str) -> None:
-        """Ends the connection without telling the broker, unless it is being closed already."""
+        """Drops the connection without telling the broker. Does nothing while ``close`` is in progress."""
         if not self.closing:
             self._end(why)
 
     async def close(self, timeout: float = 2.0) -> None:
-        """Closes it and waits for the broker's answer, so all that was sent before has arrived; ends it after
-        ``timeout``."""
+        """Closes the connection. Waits up to ``timeout`` for the reply, which proves that all sent data arrived."""
         if self.alive and self.max_channels:  # it has logged in
             self.closing = True
             self._control.send(spec.Connection.Close(200, "", 0, 0))
@@ -141,9 +138,9 @@ class Connection:
         await self.close()
 
     def release(self, channel: "Channel") -> None:
-        """The channel is closed on both sides, so its number may be used again."""
+        """Frees the number of a channel that both sides have closed."""
         if self._channels.pop(channel.number, None) is not None:
-            self._room.release()
+            self._free_channels.release()
 
     def _on_method(self, number: int, method: Any, properties: bytes) -> None:
         if isinstance(method, spec.Connection.Close):
@@ -160,7 +157,7 @@ class Connection:
             self._channels[number].received(method, properties)
 
     def _end(self, why: str, code: int = 0) -> None:
-        """``code`` is the broker's, if that has closed the connection."""
+        """Closes the socket and all channels. ``code`` is the reply code, if the broker closed the connection."""
         if not self.alive:
             return
         self.lost.set_result(f"{why} ({code})" if code else why)
@@ -168,23 +165,23 @@ class Connection:
         for channel in list(self._channels.values()):
             channel.end(code if channel is self._control else 0, self.lost.result())
 
-    def _beat(self, heartbeat: int, heard: float, tick: int) -> None:
-        """Sends a heartbeat in every second tick, and ends the connection if nothing has come for too long."""
+    def _heartbeat(self, heartbeat: int, heard: float, tick: int) -> None:
+        """Sends a heartbeat on every second tick, and aborts the connection if the broker is silent for too long."""
         if not self.alive:
             return
         now = self.loop.time()
         if self._transport.heard:
             self._transport.heard, heard = False, now
-        elif now - heard > SILENCE * heartbeat:
+        elif now - heard > MAX_SILENCE * heartbeat:
             self.abort(f"RabbitMQ has been silent for {now - heard:.0f} seconds")
             return
         if tick % 2 == 0:
             self.write([_HEARTBEAT])
-        self.loop.call_later(TICK * heartbeat, self._beat, heartbeat, heard, tick + 1)
+        self.loop.call_later(HEARTBEAT_TICK * heartbeat, self._heartbeat, heartbeat, heard, tick + 1)
 
 
 class ChannelClosed(BrokerError):
-    """A channel is gone: the broker closed it, with an AMQP reply code, or, with code 0, its connection is lost."""
+    """The broker closed the channel with the AMQP reply ``code``. Code 0 means that the connection was lost."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(f"RabbitMQ refused: {text} ({code})" if code else text)
@@ -192,7 +189,7 @@ class ChannelClosed(BrokerError):
 
 
 class NotFound(ChannelClosed):
-    """There is no such queue or exchange. RabbitMQ also says this if a queue's node is down, or has just started."""
+    """The queue or exchange does not exist. RabbitMQ also reports this if a queue's node is down or just started."""
 
 
 class NotPermitted(ChannelClosed):
@@ -203,15 +200,14 @@ _BY_CODE = {403: NotPermitted, 404: NotFound}
 
 
 class NoAnswer(BrokerError):
-    """The broker did not answer a request in time, so the connection was given up."""
+    """The broker did not answer a request in time, so the connection was aborted."""
 
 
 class Channel(Receiver):
-    """A channel of a connection. Every request on it is awaited, with a deadline.
+    """An AMQP channel. ``call_timeout`` is the seconds that ``call`` waits for a reply.
 
-    ``on_return`` gets a ``basic.return`` and the properties of its message. ``on_cancelled`` is called when the
-    broker ends a subscription, ``on_closed`` when anything but ``close`` closes the channel. ``patience``: seconds
-    within which a reply must come.
+    ``on_return`` receives a ``basic.return`` and the properties of its message. ``on_cancelled`` is called when the
+    broker cancels a consumer, and ``on_closed`` when anything other than ``close`` closes the channel.
     """
 
     def __init__(self, connection: Connection, number: int, call_timeout: float = REPLY_TIMEOUT) -> None:
@@ -223,20 +219,17 @@ class Channel(Receiver):
         self.on_return: Callable[[Any, bytes], None] = ignore
         self.on_cancelled: Callable[[], None] = ignore
         self.on_closed: Callable[[ChannelClosed], None] = ignore
-        self._reply: asyncio.Future[Any] | None = None  # to the request that is under way
+        self._reply: asyncio.Future[Any] | None = None  # to the request in flight
 
     async def call(self, name: str, **arguments: Any) -> Any:
-        """Sends a request, by its name and arguments in AMQP (``queue_declare`` is ``queue.declare``), and returns
-        the reply. One request at a time: others wait.
-
-        Raises ChannelClosed, or NoAnswer after ``patience``; then the connection is given up.
-        """
+        """Sends an AMQP method (``queue_declare`` is ``queue.declare``) and returns the reply. Concurrent calls wait
+        for their turn. Raises ChannelClosed, or NoAnswer after a timeout, which also aborts the connection."""
         group, verb = name.title().split("_")
         request = getattr(getattr(spec, group), verb)(**self.connection.names.request(arguments))
         return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self._call_timeout)
 
     async def ask(self, request: Any, name: str, timeout: float = REPLY_TIMEOUT) -> Any:
-        """As ``call``, for a request that pika can encode."""
+        """Like ``call``, but takes one of pika's method objects. ``name`` is for error messages."""
         try:
             async with asyncio.timeout(timeout):
                 while self._reply is not None:
@@ -246,7 +239,7 @@ class Channel(Receiver):
                 reply = self._reply = self.connection.loop.create_future()
                 self.open = not isinstance(request, spec.Channel.Close)
                 self.send(request)
-                # Not cancelled with the task that asks, because the reply comes anyway.
+                # Cancelling the caller must not cancel the future, because the reply still arrives.
                 await asyncio.wait([reply])
         except TimeoutError:
             why = f"RabbitMQ did not answer {name} within {timeout:.0f} seconds"
@@ -264,14 +257,14 @@ class Channel(Receiver):
         self.connection.write([encoded.marshal()])
 
     async def find(self, kind: str, name: str) -> Any:
-        """What RabbitMQ says of an exchange or a queue; None, and the channel is closed, if it does not exist."""
+        """Declares an exchange or queue passively. If it is missing, returns None, and the channel is closed."""
         try:
             return await self.call(f"{kind}_declare", **{kind: name}, passive=True)
         except NotFound:
             return None
 
     def publish(self, exchange: str, key: str, body: bytes, **properties: Any) -> None:
-        """Publishes without a confirm; dropped where no queue takes it. ``properties`` by their names in AMQP."""
+        """Publishes without a publisher confirm. RabbitMQ drops the message if it is unroutable."""
         exchange = self.connection.names.full(exchange)
         method = frame.Method(self.number, spec.Basic.Publish(exchange=exchange, routing_key=key)).marshal()
         pieces = [method]
@@ -280,18 +273,17 @@ class Channel(Receiver):
         self.connection.write(pieces)
 
     def ack(self, tag: int) -> None:
-        """Acknowledges one message."""
         self.connection.write([frames.ack(self.number, tag)])
 
     def reject(self, tag: int) -> None:
-        """Has RabbitMQ dead-letter one message."""
+        """Rejects one message without requeueing it, so that RabbitMQ dead-letters it."""
         self.send(spec.Basic.Reject(tag, requeue=False))
 
     async def close(self) -> None:
-        """Gives back what is unacknowledged, in its order.
+        """Closes the channel. RabbitMQ requeues its unacknowledged messages in order.
 
-        Quorum queues may forget acknowledgements that come right before this, if there are many. To cancel the
-        consumer first helps: RabbitMQ answers that when the queue has them.
+        Quorum queues may lose acknowledgements if many are sent right before the close. To avoid that, cancel the
+        consumer first: RabbitMQ confirms the cancellation only after the queue has received them.
         """
         if self.open:
             self.on_messages = self.on_cancelled = self.on_closed = ignore
@@ -304,10 +296,10 @@ class Channel(Receiver):
         if kind is None:
             await self.close()
 
-    # What the connection calls
+    # Called by the connection
 
     def received(self, method: Any, properties: bytes) -> None:
-        """A method that is neither a delivery nor a confirm."""
+        """Handles a method that is neither a delivery nor a publisher confirm."""
         if isinstance(method, spec.Basic.Return):
             self.on_return(method, properties)
         elif isinstance(method, spec.Basic.Cancel):
@@ -322,7 +314,7 @@ class Channel(Receiver):
             self._answer(method)
 
     def end(self, code: int, text: str) -> None:
-        """It is gone; see ``ChannelClosed``."""
+        """Marks the channel as closed, fails the request in flight, and calls ``on_closed``."""
         reason = _BY_CODE.get(code, ChannelClosed)(code, text)
         self.open = False
         self.connection.release(self)

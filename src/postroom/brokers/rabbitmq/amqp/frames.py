@@ -1,7 +1,7 @@
-"""AMQP frames on a socket: sent by any thread, and split into messages, confirms and other methods as they arrive.
+"""Sends AMQP frames from any thread, and decodes incoming frames into deliveries, confirms and other methods.
 
-Messages and confirms are parsed by fixed offsets, because pika makes a dozen objects for each. pika decodes all other
-methods. The format is in section 4.2 of the specification.
+Deliveries and confirms are parsed by fixed offsets, because pika creates a dozen objects for each. pika decodes all
+other methods. The format is in section 4.2 of the specification.
 """
 
 import asyncio
@@ -38,26 +38,26 @@ _BODY = struct.Struct(">BBHI")  # the end of the frame before it, then a frame
 _TAG = struct.Struct(">Q")
 _END = bytes((END,))
 _MANDATORY = b"\x01"
-_AROUND = FRAME.size + 1  # a frame without its content: the header and the end mark
-AROUND_PROPERTIES: Final = _HEADER.size + 1
-_SHORTEST_DELIVER = 4 + 1 + 8 + 1 + 1 + 1  # method; lengths of three texts; tag; redelivered
-_SHORTEST_HEADER = 2 + 2 + 8 + 2  # class, unused, size of the body, flags
+_OVERHEAD = FRAME.size + 1  # a frame without its content: the header and the end mark
+PROPERTIES_OVERHEAD: Final = _HEADER.size + 1
+_MIN_DELIVER_SIZE = 4 + 1 + 8 + 1 + 1 + 1  # method; lengths of three texts; tag; redelivered
+_MIN_HEADER_SIZE = 2 + 2 + 8 + 2  # class, unused, size of the body, flags
 MAX_FRAME_SIZE: Final = 131_072  # requested at login; the broker can only lower it
 
 # From 128 KiB on, malloc maps new memory for each read. A TLS record is smaller, so nothing stays behind in OpenSSL,
 # where the loop would not see it.
-_READ_AT_ONCE: Final = 1 << 16
-_LATER = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_READ_SIZE: Final = 1 << 16
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 def publish(channel: int, exchange: str, key: str) -> bytes:
-    """A ``basic.publish`` with ``mandatory`` set. ``add_content`` must follow."""
+    """Encodes a ``basic.publish`` with ``mandatory`` set. ``add_content`` must follow."""
     arguments = b"".join((b"\0\0", short_text(exchange), short_text(key), _MANDATORY))
     return b"".join((_METHOD.pack(METHOD, channel, 4 + len(arguments), PUBLISH), arguments, _END))
 
 
 def add_content(pieces: list[bytes], channel: int, properties: bytes, body: bytes, room: int) -> None:
-    """Adds the frames of a message: its properties, then its body in frames of at most ``room`` bytes."""
+    """Appends a message's frames to ``pieces``: its properties, then its body in parts of at most ``room`` bytes."""
     size = len(body)
     pieces.append(_HEADER.pack(HEADER, channel, 12 + len(properties), BASIC, 0, size))
     pieces.append(properties)
@@ -71,21 +71,19 @@ def add_content(pieces: list[bytes], channel: int, properties: bytes, body: byte
 
 
 def ack(channel: int, tag: int, multiple: bool = False) -> bytes:
-    """A ``basic.ack``."""
     return _SETTLE.pack(METHOD, channel, 13, ACK, tag, multiple, END)
 
 
 def requeue(channel: int, tag: int) -> bytes:
-    """A ``basic.nack`` that returns one message to its queue."""
+    """Encodes a ``basic.nack`` that requeues one message."""
     return _SETTLE.pack(METHOD, channel, 13, NACK, tag, 2, END)
 
 
 class Transport:
-    """A connected socket, plain or with TLS. ``lost`` is called on the loop, with the reason, when the other side is
-    gone or does not speak AMQP.
+    """A connected socket, plain or with TLS. ``lost`` is called on the loop, with the reason, when the peer
+    disconnects or does not speak AMQP.
 
-    asyncio's own transports belong to their loop's thread. Here a lock guards the sending side, so that the thread
-    that publishes sends by itself, without a detour through the loop.
+    Unlike asyncio's transports, it guards sending with a lock, so other threads can send without waking the loop.
     """
 
     def __init__(
@@ -126,13 +124,13 @@ class Transport:
             return True
 
     def _send(self, data: bytes | bytearray) -> int:
-        """How much was sent. Raises OSError if the connection is dead and that is nothing."""
+        """Returns the number of bytes sent. Raises OSError if the connection is dead and nothing was sent."""
         sent = 0
         with memoryview(data) as view:
             while sent < len(view):
                 try:
                     sent += self._sock.send(view[sent:])
-                except _LATER:
+                except _WOULD_BLOCK:
                     break
                 except OSError:
                     if sent == 0:
@@ -149,7 +147,7 @@ class Transport:
             try:
                 del self._unsent[: self._send(self._unsent)]
             except OSError as error:
-                reason = _sentence(error)
+                reason = _describe(error)
             else:
                 if not self._unsent:
                     self._loop.remove_writer(self._sock)
@@ -159,11 +157,11 @@ class Transport:
     def _read(self) -> None:
         try:
             with self._reading:
-                data = self._sock.recv(_READ_AT_ONCE)
-        except _LATER:
+                data = self._sock.recv(_READ_SIZE)
+        except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._lost(_sentence(error))
+            self._lost(_describe(error))
             return
         if not data:
             self._lost("the other side closed the connection")
@@ -175,7 +173,7 @@ class Transport:
             self._lost(str(error))
 
     def close(self) -> None:
-        """On the loop. What is not sent yet is dropped."""
+        """Closes the socket and drops unsent data. Call it on the loop."""
         with self._lock:
             if not self._closed:
                 self._closed = True
@@ -184,12 +182,12 @@ class Transport:
                 self._sock.close()
 
 
-def _sentence(error: OSError) -> str:
+def _describe(error: OSError) -> str:
     return error.strerror or str(error) or type(error).__name__
 
 
 class Malformed(Exception):
-    """What was received is not AMQP 0-9-1."""
+    """The received data is not AMQP 0-9-1."""
 
 
 class Content(Struct, eq=False):
@@ -204,12 +202,12 @@ class Content(Struct, eq=False):
 
 
 def ignore(*_: object) -> None:
-    """For callbacks that nobody has set."""
+    """Does nothing. This is the default for callbacks."""
 
 
 class Receiver:
-    """Gets what arrives on a channel. ``on_messages``: the delivered messages, oldest first. ``on_confirm``: a tag,
-    whether it stands for all tags up to it, and whether the broker took them (ack) or not (nack)."""
+    """The callbacks of a channel. ``on_messages`` receives deliveries, oldest first. ``on_confirm`` receives a
+    publisher confirm: its delivery tag, its ``multiple`` flag, and true for an ack or false for a nack."""
 
     def __init__(self) -> None:
         self.on_messages: Callable[[list[Delivered]], None] = ignore
@@ -217,8 +215,8 @@ class Receiver:
 
 
 class Decoder:
-    """``receivers``: by the number of their channel. ``on_method`` gets all other methods: the channel's number, the
-    method as pika decodes it, and the properties of the message that a ``basic.return`` brings back."""
+    """Splits incoming bytes into frames, and passes deliveries and confirms to ``receivers``, by channel number.
+    ``on_method`` gets all other methods: the channel number, pika's object, and a returned message's properties."""
 
     def __init__(self, receivers: Mapping[int, Receiver], on_method: Callable[[int, Any, bytes], None]) -> None:
         self._receivers = receivers
@@ -226,10 +224,10 @@ class Decoder:
         self._messages: defaultdict[int, list[Delivered]] = defaultdict(list)  # for the next callbacks, by channel
         self._contents: dict[int, Content] = {}
         self._rest = bytearray()  # an incomplete frame
-        self._needed = 0  # bytes of it, before another look is worth it
+        self._needed = 0  # how long _rest must be before it is parsed again
 
     def feed(self, data: bytes) -> None:
-        """Takes what was read. Raises Malformed: then the connection must end."""
+        """Decodes bytes read from the socket. Raises Malformed, after which the connection must be closed."""
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
@@ -238,17 +236,17 @@ class Decoder:
             self._rest.clear()
         start = 0
         while start < len(data):
-            start = self._frequent(data, start)
+            start = self._fast_path(data, start)
             size = self._frame(data, start)
             if not size:
                 break
             start += size
-        self._hand_over()
+        self._dispatch()
         if start < len(data):
             self._rest += data[start:]
 
-    def _frequent(self, data: bytes, start: int) -> int:
-        """Takes confirms, and messages of three frames, while they are complete. Returns where they end."""
+    def _fast_path(self, data: bytes, start: int) -> int:
+        """Decodes consecutive complete confirms and three-frame deliveries. Returns the offset after them."""
         size, messages = len(data), self._messages
         while start + _SETTLE.size <= size:
             kind, channel, length, method, name = _DELIVER.unpack_from(data, start)
@@ -258,19 +256,19 @@ class Decoder:
                 _, _, _, _, tag, bits, mark = _SETTLE.unpack_from(data, start)
                 if method not in (ACK, NACK) or length != 13 or mark != END:
                     break
-                if messages:  # what came before it goes first
-                    self._hand_over()
+                if messages:  # earlier deliveries are dispatched first
+                    self._dispatch()
                     messages = self._messages
                 if channel in self._receivers:
                     self._receivers[channel].on_confirm(tag, bits & 1 == 1, method == ACK)
                 start += _SETTLE.size
                 continue
-            header = start + length + _AROUND
+            header = start + length + _OVERHEAD
             if header + _HEADER.size > size:
                 break
             h_kind, h_channel, h_length, h_class, _, body_size = _HEADER.unpack_from(data, header)
-            body = header + h_length + _AROUND
-            end = body + body_size + _AROUND
+            body = header + h_length + _OVERHEAD
+            end = body + body_size + _OVERHEAD
             if not body_size or end > size:
                 break
             b_kind, b_channel, b_length = FRAME.unpack_from(data, body)
@@ -278,8 +276,8 @@ class Decoder:
                 (h_kind, h_class, b_kind, b_length) != (HEADER, BASIC, BODY, body_size)
                 or not h_channel == b_channel == channel
                 or not data[header - 1] == data[body - 1] == data[end - 1] == END
-                or length < _SHORTEST_DELIVER + name
-                or h_length < _SHORTEST_HEADER
+                or length < _MIN_DELIVER_SIZE + name
+                or h_length < _MIN_HEADER_SIZE
             ):
                 break
             arguments = start + _DELIVER.size + name  # after the consumer's tag
@@ -291,20 +289,20 @@ class Decoder:
         return start
 
     def _frame(self, data: bytes, start: int) -> int:
-        """Takes one frame of any kind. Returns its size, or 0 if it is not complete."""
+        """Decodes one frame of any type. Returns its size, or 0 if it is incomplete."""
         if start + FRAME.size > len(data):
             self._needed = FRAME.size
             return 0
         kind, channel, length = FRAME.unpack_from(data, start)
-        size: int = length + _AROUND
+        size: int = length + _OVERHEAD
         if kind not in (METHOD, HEADER, BODY, HEARTBEAT) or size > MAX_FRAME_SIZE:
-            self._refuse("it does not speak AMQP 0-9-1")
+            self._malformed("it does not speak AMQP 0-9-1")
         if start + size > len(data):
             self._needed = size
             return 0
         taken = data[start : start + size]
         if taken[-1] != END:
-            self._refuse("a frame does not end where it should")
+            self._malformed("a frame does not end where it should")
         if kind == METHOD:
             self._method(channel, taken)
         elif kind != HEARTBEAT:
@@ -313,17 +311,17 @@ class Decoder:
 
     def _method(self, channel: int, taken: bytes) -> None:
         if len(taken) < _METHOD.size + 1:
-            self._refuse("a method is cut short")
+            self._malformed("a method is cut short")
         method = _METHOD.unpack_from(taken)[3]
         if method == DELIVER:
             name = taken[11]
-            if len(taken) - _AROUND < _SHORTEST_DELIVER + name:
-                self._refuse("a basic.deliver is cut short")
+            if len(taken) - _OVERHEAD < _MIN_DELIVER_SIZE + name:
+                self._malformed("a basic.deliver is cut short")
             (tag,) = _TAG.unpack_from(taken, _DELIVER.size + name)
             exchange = _DELIVER.size + name + 9
             self._contents[channel] = Content(tag, taken[exchange + taken[exchange] + 2 : -1])
             return
-        self._hand_over()  # first: the method may close the channel of these messages
+        self._dispatch()  # first: the method may close the channel of these messages
         try:
             _, value = frame.decode_frame(taken)
         except (AMQPError, ValueError, LookupError, struct.error) as error:
@@ -335,24 +333,24 @@ class Decoder:
             self._on_method(channel, decoded, b"")
 
     def _content(self, channel: int, kind: int, taken: bytes) -> None:
-        """Takes the header of a message, or a part of its body."""
+        """Adds a header or body frame to the channel's incomplete message."""
         content = self._contents.get(channel)
         if content is None:
-            self._refuse("a content frame that belongs to no message")
+            self._malformed("a content frame that belongs to no message")
         if kind == HEADER:
-            if len(taken) - _AROUND < _SHORTEST_HEADER:
-                self._refuse("a content header is cut short")
+            if len(taken) - _OVERHEAD < _MIN_HEADER_SIZE:
+                self._malformed("a content header is cut short")
             _, _, _, of_class, _, content.missing = _HEADER.unpack_from(taken)
             if of_class != BASIC or content.properties is not None:
-                self._refuse("a content header that belongs to no message")
+                self._malformed("a content header that belongs to no message")
             content.properties = taken[19:-1]
         elif content.properties is None:
-            self._refuse("a body came before its header")
+            self._malformed("a body came before its header")
         else:
             content.pieces.append(taken[7:-1])
-            content.missing -= len(taken) - _AROUND
+            content.missing -= len(taken) - _OVERHEAD
             if content.missing < 0:
-                self._refuse("a body is longer than its header says")
+                self._malformed("a body is longer than its header says")
         if content.missing:
             return
         del self._contents[channel]
@@ -362,13 +360,13 @@ class Decoder:
         else:
             self._on_method(channel, content.returned, content.properties)
 
-    def _hand_over(self) -> None:
+    def _dispatch(self) -> None:
         if self._messages:
             arrived, self._messages = self._messages, defaultdict(list)
             for channel, messages in arrived.items():
                 if channel in self._receivers:
                     self._receivers[channel].on_messages(messages)
 
-    def _refuse(self, why: str) -> NoReturn:
-        self._hand_over()
+    def _malformed(self, why: str) -> NoReturn:
+        self._dispatch()
         raise Malformed(why)

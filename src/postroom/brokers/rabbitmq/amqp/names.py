@@ -13,26 +13,26 @@ _NAMED_IN_ARGUMENTS: Final = ("x-dead-letter-exchange", "x-dead-letter-routing-k
 
 
 class Names:
-    """Those of this namespace, or, if it is empty, of none."""
+    """Adds and removes the prefix of a namespace. An empty namespace has no prefix."""
 
     def __init__(self, namespace: str = "") -> None:
         self._prefix = f"{namespace}{SEPARATOR}" if namespace else ""
 
     def full(self, name: str) -> str:
-        """The name in RabbitMQ. Its own names and the default exchange are the same for all."""
+        """Returns the name in RabbitMQ. Built-in ``amq.`` names and the default exchange get no prefix."""
         return f"{self._prefix}{name}" if name and not name.startswith("amq.") else name
 
     def short(self, name: str) -> str | None:
-        """The reverse of ``full``. None for a name of another namespace."""
+        """Returns the name without its prefix, or None if it belongs to another namespace."""
         return name.removeprefix(self._prefix) if name.startswith(self._prefix) else None
 
     def request(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments of an AMQP method, with full names."""
+        """Returns the arguments of an AMQP method, with the prefix added to all names."""
         full = {name: self.full(value) if name in _NAMED else value for name, value in arguments.items()}
         if "arguments" in arguments:
             full["arguments"] = self.declaration(arguments["arguments"])
         return full
 
     def declaration(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments with which a queue or an exchange is declared, with full names."""
+        """Returns the ``arguments`` table of a declaration, with the prefix added to all names."""
         return {name: self.full(value) if name in _NAMED_IN_ARGUMENTS else value for name, value in arguments.items()}

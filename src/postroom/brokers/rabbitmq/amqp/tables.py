@@ -1,7 +1,4 @@
-"""AMQP field tables: the headers of a message, as bytes.
-
-pika cannot send a float and cuts received ones to whole numbers, so this is done here.
-"""
+"""Encodes and decodes message headers as AMQP field tables. pika cannot send floats, and truncates received ones."""
 
 import struct
 from collections.abc import Mapping
@@ -14,7 +11,7 @@ _DOUBLE = struct.Struct(">d")
 
 
 def short_text(text: str) -> bytes:
-    """A text of at most 255 bytes. Raises ValueError."""
+    """Encodes an AMQP short string. Raises ValueError if it is longer than 255 bytes."""
     encoded = text.encode()
     if len(encoded) > 255:
         raise ValueError(f"{text[:40]!r}… is longer than 255 bytes")
@@ -22,10 +19,10 @@ def short_text(text: str) -> bytes:
 
 
 def read_short(data: bytes, offset: int) -> tuple[str, int]:
-    """The short text at ``offset``, and where it ends. ``short_text`` can always write it again.
+    """Returns the short string at ``offset`` and the offset after it. ``short_text`` can always encode it again.
 
-    Other programs send bytes that are not UTF-8, as an id for example. Those bytes become escapes like ``\\xff``. If
-    that makes the text too long, its end is replaced by a digest, so that different texts stay different.
+    Other programs may send bytes that are not UTF-8, for example as an id. These become escapes like ``\\xff``. If
+    that makes the string too long, a digest replaces its end, so that different strings stay different.
     """
     end = offset + 1 + data[offset]
     encoded = data[offset + 1 : end]
@@ -41,7 +38,7 @@ def read_short(data: bytes, offset: int) -> tuple[str, int]:
 
 
 def encode(headers: Mapping[str, Header]) -> bytes:
-    """The table. Raises ValueError for a name over 255 bytes, a number over 64 bits, or another type."""
+    """Encodes a table. Raises ValueError for a name over 255 bytes, an integer over 64 bits, or another type."""
     pieces = [b""]
     for name, value in headers.items():
         pieces.append(short_text(name))
@@ -62,7 +59,7 @@ def encode(headers: Mapping[str, Header]) -> bytes:
     return _SIZE.pack(len(table)) + table
 
 
-# Kinds of a fixed size. What Python's unpacking gives is the value, but for the ones in _decode.
+# The field types of a fixed size, with their formats for ``struct``.
 _CODES = {"t": "?", "b": "b", "B": "B", "s": "h", "U": "h", "u": "H", "I": "i", "i": "I"}
 _CODES |= {"L": "q", "l": "q", "T": "q", "f": "f", "d": "d"}
 _FIXED = {ord(kind): struct.Struct(">" + code) for kind, code in _CODES.items()}
@@ -70,10 +67,10 @@ _SIZED = b"SxAF"
 
 
 def decode(data: bytes, offset: int) -> tuple[Headers, int]:
-    """The table that starts at ``offset``, and where it ends.
+    """Returns the table that starts at ``offset``, and the offset after it.
 
-    Only text, numbers and booleans are kept; a moment becomes its seconds, a decimal a float; arrays, tables,
-    byte arrays and nulls are left out. Raises ValueError, IndexError or struct.error for what is no table.
+    Only text, numbers and booleans are kept. A timestamp becomes seconds and a decimal a float. Arrays, tables, byte
+    arrays and nulls are skipped. Raises ValueError, IndexError or struct.error for malformed data.
     """
     (size,) = _SIZE.unpack_from(data, offset)
     offset += 4
