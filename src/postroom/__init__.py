@@ -1,4 +1,4 @@
-"""Postroom: queues for the work that a web application must not make its users wait for."""
+"""Postroom runs your web application's slow work in the background."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -91,7 +91,7 @@ _LATE = {
     "QueueFigures": "operate.figures",
     "queue_figures": "operate.figures",
 }
-"""What only some processes need, and where it is. It is imported when it is first used."""
+"""The public names that are imported on first use, with their modules."""
 
 
 def __getattr__(name: str) -> object:

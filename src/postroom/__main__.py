@@ -1,4 +1,4 @@
-"""``python -m postroom VERB``: the same as the command ``postroom``."""
+"""``python -m postroom``, which is the same as the command ``postroom``."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Django reads this if somebody installs ``"postroom"`` as an app, which would have no commands and no outbox."""
+"""Rejects ``"postroom"`` in Django's INSTALLED_APPS, where it would provide no commands and no outbox."""
 
 from types import ModuleType
 from typing import Never
@@ -8,7 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 
 class WrongConfig(AppConfig):
-    """Says which app to install."""
+    """Raises an error that names the right app."""
 
     name = "postroom"
 

@@ -1,7 +1,8 @@
-"""What a process inherits from the one that starts it: Python's options, signals and PYTHONPATH.
+"""Controls what child processes inherit: Python's options, signal handling and PYTHONPATH.
 
-Any program may start Postroom's commands, and they start further ones. A worker may start any program, which must not
-notice how Postroom has set up the worker's process."""
+Postroom's commands must work whichever program starts them. And a program that a worker starts must not be affected
+by how Postroom has set up the worker's process.
+"""
 
 import os
 import signal
@@ -11,15 +12,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
-"""The variable that keeps the user's PYTHONPATH while a process has another one, to find Postroom and the project."""
+"""The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
 
 _handlers: Final[dict[int, tuple[Callable[..., object], Any]]] = {}  # ours, and what was there before
 _masks: Final[dict[int, Any]] = {}  # the signals that were blocked before a fork, by the thread that forks
 
 
 def python(*words: str) -> list[str]:
-    """A command that runs this Python with ``words``, and with the options that this process was started with
-    (``-O``, ``-X dev``, ``-W error``)."""
+    """Returns a command line that runs this Python with ``words``, and with the interpreter options of this process,
+    such as ``-O``, ``-X dev`` and ``-W error``."""
     import subprocess  # executors need only the rest of this module
 
     options = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # multiprocessing uses it too
@@ -27,15 +28,15 @@ def python(*words: str) -> list[str]:
 
 
 def hear_signals() -> None:
-    """Unblocks all signals, and no longer ignores SIGCHLD. A process inherits both from the one that starts it; a
-    consumer that does not hear SIGCHLD never learns that an executor has died."""
+    """Unblocks all signals and stops ignoring SIGCHLD, in case the parent process has passed on either setting.
+    Without SIGCHLD, a consumer never learns that an executor has died."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 def restore_python_path() -> None:
-    """Gives what this process starts the user's PYTHONPATH. The modules of this process are found as before."""
+    """Restores the user's PYTHONPATH for child processes. The ``sys.path`` of this process is unchanged."""
     before = os.environ.pop(PYTHONPATH_BEFORE, None)
     if before:
         os.environ["PYTHONPATH"] = before
@@ -44,8 +45,8 @@ def restore_python_path() -> None:
 
 
 def handle_signal(number: int, handler: Callable[..., object]) -> None:
-    """Handles a signal in this process alone. What it starts is as if nobody had handled it: another program has the
-    default, which it would not have if we ignored the signal, and the child of a fork what was there before."""
+    """Installs a signal handler that child processes do not inherit. A forked child gets the previous handler back.
+    An executed program gets the default action, which it would not if the signal were ignored."""
     before = signal.signal(number, handler)
     if not _handlers:
         os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_restore_handlers)
@@ -53,8 +54,8 @@ def handle_signal(number: int, handler: Callable[..., object]) -> None:
 
 
 def _block() -> None:
-    """A signal that reached a child before its handlers are restored would be lost, and who sent it would wait for
-    ever."""
+    """Blocks the handled signals during a fork. One that reached the child before its handlers are restored would be
+    lost."""
     _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _handlers)
 
 

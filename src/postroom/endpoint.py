@@ -1,4 +1,4 @@
-"""A small HTTP endpoint for programs that watch this process. It has one page, and needs no package."""
+"""A minimal HTTP server with one page, for health checks and metrics. It needs no third-party package."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 
 class PostroomError(Exception):
-    """The base of every error of Postroom's own."""
+    """The base class of Postroom's errors."""
 
 
 class SettingsError(PostroomError):
@@ -24,10 +24,7 @@ class WrongPayload(PostroomError):
 
 
 class BrokerError(PostroomError):
-    """The broker refused a request or cannot be reached.
-
-    ``permanent``: it will not help to try again.
-    """
+    """The broker refused a request or is unavailable. If ``permanent`` is set, a retry will not help."""
 
     permanent = False
 
@@ -37,10 +34,8 @@ class Unsupported(BrokerError):
 
 
 class PublishError(BrokerError):
-    """One or more events were not confirmed by the broker.
-
-    ``unpublished`` holds the ids of exactly those events; all others of the same call are safe.
-    """
+    """The broker did not confirm some events. ``unpublished`` has their ids, and all others of the call are
+    stored."""
 
     def __init__(self, message: str, unpublished: Sequence[str] = ()) -> None:
         super().__init__(message)
@@ -52,10 +47,8 @@ class NotPublished(PublishError):
 
 
 class PublishUnknown(PublishError):
-    """The events may be in the queue: the broker went away before it answered.
-
-    Publish again with the same ``event_id`` and a duplicate, if one arises, is recognisable by its id.
-    """
+    """The events may be in the queue: the broker did not answer. Publish again with the same ``event_id``, so that a
+    duplicate can be recognised."""
 
 
 class OutboxError(PostroomError):
@@ -63,9 +56,8 @@ class OutboxError(PostroomError):
 
 
 class RequestFailed(PostroomError):
-    """The worker raised, and this is its answer to a request: ``error`` is the exception's name, with its module
-    unless it is Python's or Postroom's own ("ValueError", "shop.errors.NoSuchUser"), and ``text`` its message.
-    """
+    """The worker of a request raised an exception. ``error`` is its name, with its module unless it is built in or
+    Postroom's own ("ValueError", "shop.errors.NoSuchUser"), and ``text`` is its message."""
 
     def __init__(self, message: str, error: str = "", text: str = "") -> None:
         super().__init__(message)
@@ -74,8 +66,8 @@ class RequestFailed(PostroomError):
 
 
 class StepFailed(PostroomError):
-    """A step of a flow was given up. ``step``: its name. ``error`` is the exception's name, with its module unless it
-    is Python's or Postroom's own, and ``text`` its message."""
+    """The step ``step`` of a flow has failed for good. ``error`` is the exception's name, with its module unless it
+    is built in or Postroom's own, and ``text`` is its message."""
 
     def __init__(self, message: str, step: str = "", error: str = "", text: str = "") -> None:
         super().__init__(message)
@@ -85,7 +77,7 @@ class StepFailed(PostroomError):
 
 
 class FlowChanged(PostroomError):
-    """A flow's code does not fit what the flow has done already."""
+    """A flow's code no longer matches the flow's checkpoints."""
 
 
 class NoReply(PostroomError, TimeoutError):
@@ -93,7 +85,7 @@ class NoReply(PostroomError, TimeoutError):
 
 
 def did_you_mean(word: str, known: Sequence[str]) -> str:
-    """The end of an error sentence that names the words of ``known`` closest to ``word``, best first."""
+    """Returns the end of an error message, which suggests the words of ``known`` that are closest to ``word``."""
     from difflib import get_close_matches  # for mistakes only
 
     close = get_close_matches(word, known, n=3, cutoff=0.5)

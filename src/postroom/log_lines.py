@@ -1,4 +1,4 @@
-"""What a line in the log of a long-running command looks like."""
+"""Formats the log lines of long-running commands."""
 
 import logging
 from collections.abc import Callable
@@ -11,15 +11,15 @@ from .printable import json_line, safe_lines
 
 
 class LogStyle(Struct, frozen=True, array_like=True):
-    """``as_json``: one JSON object per line. ``clock``: the format of the time in all other lines."""
+    """The format of a log: one JSON object per line, or text whose time has the ``strftime`` format ``clock``."""
 
     as_json: bool = False
     clock: str = "%Y-%m-%d %H:%M:%S"
 
 
 class Lines(logging.Formatter):
-    """``12:00:01 warning invites 01J… attempt 2 failed …``, or the same as JSON. ``describe``: returns the text of a
-    record, and what only its JSON has. ``local``: returns the local time of a moment."""
+    """Formats a record as ``12:00:01 warning invites 01J… attempt 2 failed …``, or as JSON. ``describe`` returns a
+    record's text and its extra JSON fields. ``local`` converts a timestamp to local time."""
 
     def __init__(
         self,
@@ -33,7 +33,6 @@ class Lines(logging.Formatter):
         self._local = local
 
     def format(self, record: logging.LogRecord) -> str:
-        """As ``logging.Formatter.format``."""
         text, fields = self._describe(record)
         exception = self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
         stack = record.stack_info or ""

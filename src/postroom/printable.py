@@ -1,4 +1,4 @@
-"""Text from payloads, headers and log lines, made safe for a terminal."""
+"""Escapes text from payloads, headers and log lines for a terminal."""
 
 from typing import Any
 
@@ -6,20 +6,19 @@ import msgspec
 
 
 def safe(text: str) -> str:
-    """The text in one line. Control characters, line ends and other unprintable characters are escaped, so that they
-    cannot move the cursor or hide anything."""
+    """Escapes line ends and other unprintable characters, so that they cannot move the cursor or hide anything."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)
 
 
 def safe_lines(text: str) -> str:
-    """As ``safe``, but keeps the line ends."""
+    """Escapes unprintable characters, but keeps the line ends."""
     return "\n".join(safe(line.expandtabs()) for line in text.split("\n"))
 
 
 def json_line(value: Any) -> str:
-    """A value as JSON in one line, safe for a terminal too."""
+    """Returns a value as one line of JSON, with unprintable characters escaped."""
     line = msgspec.json.encode(value).decode()
     if line.isprintable():
         return line
@@ -28,6 +27,6 @@ def json_line(value: Any) -> str:
 
 
 def json_escaped(text: str) -> str:
-    """Each character as an escape of JSON."""
+    """Returns the text with every character as a JSON escape sequence."""
     units = text.encode("utf-16-be", "surrogatepass")
     return "".join(f"\\u{units[n]:02x}{units[n + 1]:02x}" for n in range(0, len(units), 2))

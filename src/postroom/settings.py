@@ -11,18 +11,19 @@ from .url import masked
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
 DJANGO = "django"
-"""The application that is the Django project of DJANGO_SETTINGS_MODULE."""
+"""The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
 WORKERS = "workers"
 RELAY = "relay"
 LIVE = "live"
-"""What ``postroom run`` calls the workers, the relay and the live server among its programs."""
+"""The names of the built-in programs of ``postroom run``."""
 
 
 class Settings(Struct):
-    """What a process runs with. Paths are absolute; ``sources`` says where each setting came from.
+    """The settings of a process. Paths are absolute, and ``sources`` says where each setting came from.
 
-    ``database``: the setting ``broker`` as it was given, if it names a database of the framework's. ``for_tests``:
-    that database has been given another name, as a test runner does. It does not prove that tests are running."""
+    ``database`` is the original value of ``broker``, if that names a database of the framework. ``for_tests`` means
+    that this database has been renamed, as a test runner does. It does not prove that tests are running.
+    """
 
     broker: str = DEFAULT_BROKER
     database: str | None = None
@@ -45,7 +46,7 @@ class Settings(Struct):
 
     @property
     def live_port(self) -> int:
-        """Where ``postroom live`` listens, unless it is told otherwise: the port in ``live_url``, or 8001."""
+        """The default port of ``postroom live``: the one in ``live_url``, or 8001."""
         host, colon, rest = self.live_url.partition(":")
         port = rest.partition("/")[0]
         return int(port) if colon and not host and port.isdigit() else 8001
@@ -58,7 +59,7 @@ class Settings(Struct):
 SETTINGS = tuple(
     name for name in Settings.__struct_fields__ if name not in ("database", "for_tests", "base_dir", "sources")
 )
-"""What the application, the environment and flags can set."""
+"""The names of the settings that the application, environment variables and flags can set."""
 
 SHORTEST_SECRET = 32
 
@@ -128,4 +129,4 @@ PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
     "live_origins": _origins,
     "alerts": _alerts,
 }
-"""From the value of a setting and its source to what ``Settings`` has. They raise SettingsError. Others are texts."""
+"""The functions that validate and convert a setting, given its value and source. All other settings are strings."""

@@ -1,12 +1,12 @@
-"""Threads that no exception from outside reaches, and how others wait for them.
+"""Threads that asynchronous exceptions cannot reach, and ways to wait for them.
 
-Python runs signal handlers on the main thread, between any two steps, and a handler may raise or publish. Time limits
-raise in other threads. A destructor may publish wherever garbage is collected. No lock is safe from that: it stays
-locked, or its own thread waits for it. So only one thread touches what publishers share, and that thread is ours. All
-others hand their work over, which is a single step in C, and wait at a gate that nobody else uses.
+Python runs signal handlers on the main thread between any two bytecodes, and a handler may raise or publish. Time
+limits raise in other threads, and a destructor may publish wherever garbage is collected. No lock is safe from this:
+it stays held, or its own thread deadlocks on it. So only one thread of ours touches the state that publishers share.
+All other threads hand their work over, which is atomic in C, and wait at a gate of their own.
 
-These threads and locks are always the system's. gevent's ``monkey.patch_all()`` replaces Python's by its own; there,
-only the waiting is gevent's, so that other greenlets run meanwhile.
+These threads and locks are always native, even after gevent's ``monkey.patch_all()``. Only the waiting then uses
+gevent, so that other greenlets run meanwhile.
 """
 
 import _thread
@@ -33,9 +33,9 @@ def _original(module: ModuleType, name: str) -> Any:
 
 Lock = _thread.LockType
 new_lock: Final[Callable[[], Lock]] = _original(_thread, "allocate_lock")
-"""A lock that greenlets do not know: while one has it, it must not switch to another."""
+"""Creates a native lock, even under gevent. A greenlet must not yield while it holds one."""
 sleep: Final[Callable[[float], None]] = _original(time, "sleep")
-"""Switches to no other greenlet."""
+"""The native ``time.sleep``, which does not yield to other greenlets."""
 _start_new_thread: Final = _original(_thread, "start_new_thread")
 
 
@@ -51,7 +51,8 @@ def start(run: Callable[[], object], name: str) -> None:
 
 
 def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
-    """Under gevent a thread that waits has a hub, whose files nobody else closes. A name would stay in memory."""
+    """Wraps ``run`` so that it destroys its thread's gevent hub, whose descriptors would otherwise leak. The thread
+    gets no name, because naming it would leak memory under gevent."""
     import gevent
 
     gevent.get_hub()  # the first one imports modules. If two threads did that at once, both could wait for ever
@@ -66,7 +67,7 @@ def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
 
 
 def serve(run: Callable[[], object], name: str) -> None:
-    """As ``start``, for a thread that others wait for."""
+    """Starts a thread like ``start``, and marks it as a service thread, which other threads wait for."""
 
     def marked() -> None:
         _thread_local.serves = True
@@ -76,16 +77,16 @@ def serve(run: Callable[[], object], name: str) -> None:
 
 
 def serving() -> bool:
-    """Whether others wait for the calling thread. It must not wait for them in turn, where a destructor publishes."""
+    """Returns whether this is a service thread. A destructor that publishes on one must not wait, or it deadlocks."""
     return hasattr(_thread_local, "serves")
 
 
 _thread_local: Final = _original(_thread, "_local")()
-"""Not the thread's number: in the child of a fork, new threads get the numbers of the parent's."""
+"""Marks service threads. Their ids would not do, because a forked child reuses the ids of its parent's threads."""
 
 
 def gate() -> "Gate":
-    """Closed at first. The calling thread waits until another opens it, which may be done once."""
+    """Returns a one-shot event: the calling thread waits on it, and another thread opens it."""
     if _patched():
         import gevent
 
@@ -106,7 +107,7 @@ class _ThreadGate:
         self.open = self._lock.release
 
     def wait(self, seconds: float) -> bool:
-        """False if it was not opened in time."""
+        """Waits until the gate is opened. Returns False on a timeout."""
         return self._lock.acquire(timeout=max(0.0, seconds))
 
 
@@ -118,7 +119,7 @@ class _GreenletGate:
         self._event = gevent.event.Event()
 
     def open(self) -> None:
-        with suppress(ValueError):  # who has waited is gone, and its hub too
+        with suppress(ValueError):  # the waiting thread and its hub are gone
             self._loop.run_callback_threadsafe(self._event.set)
 
     def wait(self, seconds: float) -> bool:
@@ -129,11 +130,11 @@ Gate = _ThreadGate | _GreenletGate
 
 
 def apart(work: Callable[[], T], name: str, seconds: float) -> T:
-    """Calls ``work``, which may import modules, on a new thread, where no signal handler interrupts it. Returns or
-    raises what it does; raises TimeoutError after ``seconds``, while it goes on.
+    """Calls ``work`` on a new thread, where no signal handler can interrupt its imports. Returns its result or raises
+    its exception. Raises TimeoutError after ``seconds``, while ``work`` continues.
 
-    It runs here at the end of a program, when Python starts no more threads, and under gevent, whose locks can block
-    for ever when several threads import the same module.
+    It runs on the calling thread during interpreter shutdown, when no thread can start, and under gevent, whose locks
+    can deadlock when several threads import the same module.
     """
     if _patched():
         return work()
@@ -160,7 +161,7 @@ def apart(work: Callable[[], T], name: str, seconds: float) -> T:
 
 
 def in_background(work: Callable[[], T], name: str = "postroom-background") -> "Future[T]":
-    """Calls ``work`` on a daemon thread of its own, which does not keep the process if it hangs."""
+    """Calls ``work`` on a new daemon thread, and returns a future of its result."""
     from concurrent.futures import Future  # a process that only publishes does not need it
 
     future: Future[T] = Future()
@@ -169,7 +170,7 @@ def in_background(work: Callable[[], T], name: str = "postroom-background") -> "
 
 
 def into(future: "Future[T]", work: Callable[[], T]) -> None:
-    """Calls ``work``. ``future`` returns or raises what it does."""
+    """Calls ``work``, and stores its result or exception in ``future``."""
     try:
         future.set_result(work())
     except BaseException as error:  # noqa: BLE001 - raised where it is waited for
@@ -177,10 +178,10 @@ def into(future: "Future[T]", work: Callable[[], T]) -> None:
 
 
 class ServiceThread(Generic[T]):
-    """Calls ``work`` with all that was put since the last time, in order, on a thread of its own.
+    """A thread that passes the items from ``put`` to ``work``, in order and in batches.
 
-    The thread is started when it is needed, and again in the child of a fork. ``end`` is called on it when it closes,
-    and when there was nothing to do for ``idle`` seconds.
+    It starts on demand, and again in a forked child. It calls ``end`` when it is closed, and after ``idle`` seconds
+    without items.
     """
 
     def __init__(
@@ -190,11 +191,11 @@ class ServiceThread(Generic[T]):
         self._idle = idle
         self._work = work
         self._end = end
-        # By process. That of a parent is kept: nothing in it may be used here, nor collected.
+        # By process id. A forked child keeps its parent's entry, which it must neither use nor garbage-collect.
         self._lives: dict[int, _Life[T]] = {}
 
     def put(self, item: T) -> None:
-        """Returns at once. At the end of a program, when Python starts no more threads, the work is done here."""
+        """Queues an item without waiting. During interpreter shutdown, the work is done on the calling thread."""
         pid = os.getpid()
         life = self._lives.get(pid) or self._lives.setdefault(pid, _Life())
         life.waiting.put(item)
@@ -202,11 +203,11 @@ class ServiceThread(Generic[T]):
             self._start(life)
 
     def waiting(self) -> bool:
-        """Whether something was put since ``work`` was called. To be called from there."""
+        """Returns whether more items are queued. Only ``work`` may call this."""
         return not self._lives[os.getpid()].waiting.empty()
 
     def close(self, seconds: float) -> None:
-        """Ends the thread once it has done what was put before. Waits for that, but no longer than ``seconds``."""
+        """Stops the thread after the queued items, and waits up to ``seconds`` for that."""
         life = self._lives.get(os.getpid())
         if life is not None and (life.runs or not life.waiting.empty()):
             ended = gate()
@@ -238,7 +239,7 @@ class ServiceThread(Generic[T]):
         begun.put(None)
 
     def _turn(self, life: "_Life[T]") -> bool:
-        """Waits for something to do, and does it. False if that was to end."""
+        """Waits for items and passes them to ``work``. Returns False if the thread is to stop."""
         try:
             item = life.waiting.get(timeout=self._idle)
         except Empty:
@@ -259,7 +260,7 @@ class ServiceThread(Generic[T]):
 
 
 class _Life(Generic[T]):
-    """What belongs to one process. Only the thread that has ``role`` writes ``runs``."""
+    """The state of a ``ServiceThread`` in one process. Only the thread that holds ``role`` writes ``runs``."""
 
     def __init__(self) -> None:
         self.waiting: SimpleQueue[T | _End] = SimpleQueue()

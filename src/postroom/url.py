@@ -1,4 +1,4 @@
-"""The URL of a broker or of its management API: taken apart, and shown without its password."""
+"""Parses the URLs of brokers and management APIs, and masks their passwords."""
 
 from msgspec import Struct
 
@@ -6,7 +6,7 @@ from .errors import SettingsError
 
 
 class Parts(Struct, frozen=True):
-    """What a URL is made of. ``user`` and ``password`` are decoded, the rest is as given."""
+    """The parts of a URL. Only ``user`` and ``password`` are percent-decoded."""
 
     scheme: str
     user: str
@@ -42,15 +42,15 @@ def split(url: str) -> Parts:
 
 
 def without_login(url: str) -> str:
-    """The URL without its user and password, to compare where two URLs lead."""
+    """Returns the URL without its user and password, to compare where two URLs lead."""
     scheme, _, rest = url.partition("://")
     return f"{scheme}://{rest.rpartition('@')[2]}"
 
 
 def masked(text: str) -> str:
-    """The URL with ``***`` for its password: fit for logs and screens. Takes any text, and hides too much rather than
-    too little: all from the first colon of the login to the last ``@``, what stands in the place of a port, all of a
-    URL without ``//``, and PostgreSQL's option ``password``."""
+    """Replaces the password in a URL by ``***``, for logs and screens. It accepts any text, and errs on hiding too
+    much: everything from the login's first colon to the last ``@``, a port that is not a number, all of a URL without
+    ``//``, and PostgreSQL's option ``password``."""
     before, option, value = text.partition("password=")
     if option and "?" in before:
         _, more, others = value.partition("&")
@@ -73,7 +73,7 @@ def masked(text: str) -> str:
 
 
 def absolute(url: str, base: str) -> str:
-    """A broker's URL, the path of a SQLite file in it made absolute from ``base``. Raises SettingsError."""
+    """Returns the broker's URL, with a relative SQLite path resolved against ``base``. Raises SettingsError."""
     if not url.startswith("sqlite:"):
         return url
     from pathlib import Path
@@ -85,8 +85,8 @@ def absolute(url: str, base: str) -> str:
 
 
 def in_namespace(url: str, namespace: str) -> str:
-    """The URL of this namespace in a broker: on SQLite another file, elsewhere an option. One that has a namespace
-    keeps it."""
+    """Adds a namespace to a broker's URL, unless it has one: to the file's name on SQLite, and elsewhere as an
+    option."""
     scheme, _, rest = url.partition("://")
     if not namespace or scheme == "memory":
         return url
@@ -100,7 +100,7 @@ def in_namespace(url: str, namespace: str) -> str:
 
 
 def checked_namespace(namespace: object, source: str) -> str:
-    """Raises SettingsError for what cannot be a namespace."""
+    """Returns the namespace, or raises SettingsError if it is invalid."""
     text = namespace if isinstance(namespace, str) else " "
     if text and not (len(text) <= 40 and text.isascii() and text.replace("-", "").replace("_", "").isalnum()):
         raise SettingsError(f"namespace from {source} is {namespace!r}: give up to 40 letters, digits, - and _")
@@ -108,7 +108,7 @@ def checked_namespace(namespace: object, source: str) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether this host is always the same machine."""
+    """Returns whether the host is ``localhost`` or a loopback address."""
     import ipaddress  # for diagnoses only
 
     try:
@@ -118,5 +118,5 @@ def is_loopback(host: str) -> bool:
 
 
 def is_text(text: str) -> bool:
-    """Whether it can be written as UTF-8. Words of a command line and of the environment may hold other bytes."""
+    """Returns whether the string is valid UTF-8. Arguments and environment variables may contain other bytes."""
     return text.encode(errors="ignore").decode() == text

@@ -21,10 +21,10 @@ _NOTHING_AROUND = contextlib.nullcontext()
 
 
 class WorkerTasks:
-    """The events of one async worker on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
+    """Runs the events of one async worker as tasks on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
 
-    Workers may cancel all tasks on the loop, or stop it. So an event does not depend on its task's end: the task's
-    callback frees the slot, and an event whose task was cancelled before it began waits again.
+    A worker may cancel all tasks on the loop, or stop it. So a task's done callback frees its slot, and an event
+    whose task was cancelled before it started is queued again.
     """
 
     def __init__(self, report: Report, slots: list[Slot], loop: asyncio.AbstractEventLoop) -> None:
@@ -38,7 +38,7 @@ class WorkerTasks:
         self._end: Future[None] | None = None
 
     def put(self, items: list[Item]) -> None:
-        """Takes events to consume."""
+        """Queues events to be consumed."""
         self._waiting.extend(items)
         self._loop.call_soon_threadsafe(self._begin)
 
@@ -56,7 +56,7 @@ class WorkerTasks:
             return None
 
     def end(self) -> Future[None]:
-        """No more events will come. The result is done when every event is consumed or recalled."""
+        """Declares that no more events will come. The future completes when all are consumed or recalled."""
         self._end = Future()
         self._loop.call_soon_threadsafe(self._begin)
         return self._end
@@ -127,7 +127,7 @@ class LoopThread:
                 self.loop.run_forever()
 
     def finish(self, workers: list[WorkerTasks]) -> None:
-        """Waits until the workers, which get no more events, are done. Then ends the loop."""
+        """Waits until the workers have consumed their remaining events, and then stops the loop."""
         for worker in workers:
             worker.end().result()
         asyncio.run_coroutine_threadsafe(self.loop.shutdown_asyncgens(), self.loop).result()

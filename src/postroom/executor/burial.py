@@ -1,4 +1,4 @@
-"""Calls the extensions that want to know of an event that becomes a dead letter."""
+"""Calls the extensions' hooks for an event that becomes a dead letter."""
 
 from collections.abc import Callable
 from contextvars import copy_context

@@ -39,8 +39,8 @@ def _consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
 
 
 def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
-    """Consumes a batch on the calling thread, and reports the outcome of each event. A batch that fails is halved
-    until the bad events stand alone."""
+    """Consumes a batch on the calling thread, and reports the outcome of each event. A batch that fails is split in
+    half and run again, until the failing events are isolated."""
     report.runner.context.copy().run(_surrounded, _consume_parts, report, items, slot)
     slot.vacate()
 
@@ -77,7 +77,7 @@ def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
 
 
 def _open(runner: QueueRunner, items: list[Item], good: list[tuple[Item, Event, Any]]) -> None:
-    """Adds the events to ``good``, until one cannot be opened."""
+    """Decodes the events and appends them to ``good``. Raises at the first event that cannot run."""
     for item in items:
         payload = runner.open(item)
         good.append((item, event_of(runner.name, item), payload))

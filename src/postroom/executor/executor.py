@@ -112,10 +112,10 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
 
 
 def see_to_unused_outbox() -> None:
-    """Has what waits in the outbox published if the broker is in the same database, which needs no relay."""
+    """Starts publishing leftover rows of the outbox if its database may be the broker too, which has no relay."""
     configured = settings()
     if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
-        from postroom.relay.unused_outbox import publish_unused  # the others must start fast
+        from postroom.relay.unused_outbox import publish_unused  # most executors do not need it
 
         publish_unused()
 
@@ -123,7 +123,7 @@ def see_to_unused_outbox() -> None:
 def _prepare_process() -> None:
     # Only the consumer stops an executor: first it takes back the events that have not started.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:  # as nohup does, for all that it starts
+        if signal.getsignal(number) != signal.SIG_IGN:  # it stays ignored for child processes, as nohup intends
             handle_signal(number, lambda *_: None)
             signal.siginterrupt(number, False)
     faulthandler.register(STACKS, all_threads=True, chain=False)
@@ -161,7 +161,7 @@ def declare(start: Start) -> Declared:
 
 
 def refuse_gevent() -> None:
-    """Raises DeclarationError if gevent has replaced Python's threads: ours would wait for ever."""
+    """Raises DeclarationError if gevent has patched Python's threads, because the executor would then hang."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
         raise DeclarationError(
@@ -172,7 +172,7 @@ def refuse_gevent() -> None:
 
 
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
-    """What a consumer needs to know of a queue and its worker."""
+    """Returns the options of a queue and its worker, as they are sent to the consumer."""
     queue, options = assignment.queue, assignment.options
     return QueueDeclaration(
         **structs.asdict(options),
@@ -194,8 +194,8 @@ Started = tuple[QueueRunner, OwnThread | None]
 
 
 def _started(inbox: Iterator[Any], send: Callable[[Up], None], log: worker_log.WorkerLog) -> list[Started]:
-    """Starts the workers of the queues that the consumer names. Returns all of them, or none. An executor that gets
-    events that were buried never gets queues."""
+    """Starts the workers of the queues that the consumer names, and returns all of them or none. An executor that
+    runs the hooks for dead letters stays in this function until it is stopped."""
     started: dict[str, Started] = {}
     while not isinstance(message := next(inbox), Stop):
         if isinstance(message, CallHooks):
@@ -228,8 +228,8 @@ def _started(inbox: Iterator[Any], send: Callable[[Up], None], log: worker_log.W
 
 
 def _start(assignment: Assignment, alone: bool) -> Started:
-    """Starts a worker. If it is ``alone`` and consumes one event at a time, it has the main thread. There a signal
-    ends even a system call at the soft time limit."""
+    """Starts a worker. If it is the only one and has no concurrency, it gets the main thread, where the soft time
+    limit can interrupt even a system call."""
     if assignment.kind == WorkerKind.ASYNC or (alone and assignment.options.concurrency == 1):
         return QueueRunner(assignment), None
     thread = OwnThread(f"postroom-{assignment.queue.name}-0")
@@ -244,7 +244,7 @@ def _stop(runner: QueueRunner, thread: OwnThread | None) -> None:
 
 
 def _messages(sock: socket.socket) -> Iterator[Any]:
-    """Those from the consumer. If the consumer is gone, this process ends at once."""
+    """Yields the consumer's messages. If the consumer is gone, this process exits at once."""
     frames = Frames(Down)
     with suppress(ConnectionResetError):  # it was killed before it had read what we sent
         while data := sock.recv(READ_AT_ONCE):
@@ -254,7 +254,7 @@ def _messages(sock: socket.socket) -> Iterator[Any]:
 
 class Workers:
     """The workers of all queues of an executor. Each slot has a thread, and async workers share an event loop.
-    ``on_main_thread``: the one that has started there, if it is not async."""
+    ``on_main_thread`` is the synchronous worker that runs on the main thread, if there is one."""
 
     def __init__(self, started: list[Started], scoreboard: Scoreboard, send: Callable[[Up], None]) -> None:
         self._started = started
@@ -288,7 +288,6 @@ class Workers:
                     self.on_main_thread = threads
 
     def start(self) -> None:
-        """Starts the threads."""
         for threads in self._threads:
             threads.start()
         threading.Thread(target=or_end, args=(self._report,), name="postroom-report", daemon=True).start()
@@ -297,7 +296,7 @@ class Workers:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
     def _report(self) -> None:
-        """Sends the outcomes that have waited for 50 ms because the next event takes long, and how far events are."""
+        """Sends buffered outcomes and progress reports to the consumer, 50 ms after the first one was buffered."""
         while True:
             self._waiting.get()
             time.sleep(LONGEST)
@@ -311,8 +310,8 @@ class Workers:
                 self._send(Progressed(events))
 
     def _note_progress(self, queue: str, event_id: str, progress: event.Progress) -> None:
-        """Any thread can call this, and a signal handler: it never waits. In a child that a worker forks, nobody
-        sends what is noted."""
+        """Buffers a progress report. It never blocks, so any thread or signal handler may call it. Reports from a
+        worker's forked child are never sent."""
         self._progress[queue, event_id] = progress
         if self._waiting.empty():
             self._waiting.put(None)
@@ -324,7 +323,7 @@ class Workers:
             slot.enforce(now)
 
     def running(self) -> list[worker_log.Running]:
-        """What the threads consume at this moment."""
+        """Returns the events that the synchronous workers are consuming."""
         return [each for threads in self._threads for each in threads.running()]
 
     def read(self, inbox: Iterator[Any]) -> None:
@@ -344,7 +343,7 @@ class Workers:
                 return
 
     def finish(self) -> None:
-        """After ``read``: waits for the events that run, and lets the workers close what they opened."""
+        """Waits for the running events, and stops the workers. Call it after ``read`` has returned."""
         for threads in self._threads:
             threads.join()
         if self._loop is not None:
@@ -356,7 +355,7 @@ class Workers:
 
 
 def _short(text: str) -> str:
-    """Cut, and only what UTF-8 can encode."""
+    """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
     short = text if len(text) <= LONGEST_PROGRESS else text[: LONGEST_PROGRESS - 1] + "…"
     return short.encode("utf-8", "backslashreplace").decode()
 
@@ -370,8 +369,8 @@ def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
 
 
 class WorkerThreads:
-    """The events of a queue whose worker is not async, and the threads that consume them. ``first``: the thread on
-    which the worker has started. None: the main thread, which calls ``work`` itself."""
+    """Runs the events of one synchronous worker on threads. ``first`` is the thread on which the worker has started.
+    If it is None, the main thread calls ``work`` itself."""
 
     def __init__(self, report: Report, slots: list[Slot], first: OwnThread | None) -> None:
         self._runner = report.runner
@@ -383,7 +382,7 @@ class WorkerThreads:
         self._latest: list[Item | list[Item] | None] = [None] * len(slots)  # what each slot has begun last
 
     def put(self, items: list[Item]) -> None:
-        """Takes events to consume, or one batch."""
+        """Queues events to be consumed. For a batch worker they are one batch."""
         if self._runner.kind == WorkerKind.BATCH:
             self._jobs.put(items)
         else:
@@ -400,7 +399,7 @@ class WorkerThreads:
             thread.begin(partial(self.work, number))
 
     def work(self, number: int = 0) -> None:
-        """Consumes in this slot, on the calling thread, until ``end``."""
+        """Consumes events in slot ``number`` on the calling thread, until ``end`` is called."""
         jobs, report, slot, latest = self._jobs, self._report, self._slots[number], self._latest
         while (job := jobs.get()) is not None:
             latest[number] = job
@@ -410,7 +409,7 @@ class WorkerThreads:
                 consume_one(report, job, slot, jobs.empty())
 
     def running(self) -> list[worker_log.Running]:
-        """The events and batches that are being consumed."""
+        """Returns the events and batches that are being consumed."""
         jobs = [job for slot, job in zip(self._slots, self._latest, strict=True) if slot.place and job is not None]
         return [(self._runner.name, [each.id for each in (job if isinstance(job, list) else [job])]) for job in jobs]
 
@@ -424,11 +423,11 @@ class WorkerThreads:
         return left
 
     def end(self) -> None:
-        """No more events will come."""
+        """Tells the threads to stop after the queued events."""
         for _ in self._slots:
             self._jobs.put(None)
 
     def join(self) -> None:
-        """After ``end``: waits until the threads have consumed everything."""
+        """Waits until the threads have stopped consuming. Call ``end`` first."""
         for thread in self._threads:
             thread.call(lambda: None)

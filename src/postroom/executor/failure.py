@@ -1,4 +1,4 @@
-"""The outcome of an attempt that raised an exception."""
+"""Converts a worker's exception into the outcome that is sent to the consumer."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -21,7 +21,7 @@ class Undecodable(Exception):
 
 
 class Expired(Exception):
-    """The event is no longer worth doing. Of a request: nobody waits for its reply."""
+    """The event's deadline passed before it started. For a request, its caller has stopped waiting."""
 
 
 _KINDS: Final = {
@@ -42,8 +42,8 @@ def failure(
     rules: Mapping[type[Exception], RetryRule],
     checkpointed: bool,
 ) -> Failed:
-    """The outcome of an attempt that raised ``error`` after ``seconds``. Reading an exception runs the application's
-    code, which may raise as well. Even then there is an outcome."""
+    """Returns the outcome of an attempt that raised ``error`` after ``seconds``. Never raises, although reading an
+    exception runs the application's code."""
     try:
         signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))
         kind = error.kind if isinstance(error, Undecodable) else next(signals, FailureKind.FAILED)

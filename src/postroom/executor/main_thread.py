@@ -29,7 +29,7 @@ _RAISED_IN_C: Final = {
 
 
 def needs_main_thread(error: BaseException) -> bool:
-    """Whether this error, or one that caused it, is such an error."""
+    """Returns whether this error, or one that caused it, was raised because the code was not on the main thread."""
     linked = [error]
     for each in linked:  # the list grows
         if _is_thread_error(each):
@@ -54,7 +54,7 @@ def _is_thread_error(error: BaseException) -> bool:
 
 
 def _origin(error: BaseException) -> TracebackType | None:
-    """The innermost entry of its traceback."""
+    """Returns the innermost entry of the error's traceback."""
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next

@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def peak() -> int:
-    """The most memory that this process has used, in bytes."""
+    """Returns the peak resident memory of this process, in bytes."""
     try:
         # getrusage would also count the time before exec, when this process was a copy of its parent.
         with Path("/proc/self/status").open("rb") as status:

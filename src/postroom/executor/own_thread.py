@@ -1,5 +1,5 @@
-"""The thread of a worker: it starts, consumes and stops there. So it may use what belongs to one thread, such as a
-connection to SQLite."""
+"""The thread on which a worker starts, consumes and stops. So a worker can use objects that are bound to one thread,
+such as a connection to SQLite."""
 
 import os
 import threading
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class OwnThread:
-    """Does one thing after the other. The context variables are those of the thread that makes it."""
+    """A thread that calls functions in order, with a copy of its creator's context variables."""
 
     def __init__(self, name: str) -> None:
         self._work: SimpleQueue[Callable[[], object]] = SimpleQueue()
@@ -29,11 +29,11 @@ class OwnThread:
             self._work.get()()
 
     def begin(self, work: Callable[[], object]) -> None:
-        """Calls ``work`` there, and does not wait. If it raises, the process ends."""
+        """Calls ``work`` on the thread, without waiting. If it raises, the process exits."""
         self._work.put(work)
 
     def call(self, work: Callable[[], T]) -> T:
-        """Calls ``work`` there. Returns or raises what it does."""
+        """Calls ``work`` on the thread, and returns its result or raises its exception."""
         outcome: Future[T] = Future()
         self.begin(partial(into, outcome, work))
         if (error := outcome.exception()) is not None:
@@ -42,8 +42,8 @@ class OwnThread:
 
 
 def or_end(work: Callable[..., None], *arguments: object) -> None:
-    """Calls ``work``. If that raises, the whole process ends. The consumer notices, knows which events were in hand,
-    and starts another executor. It would not notice a missing thread."""
+    """Calls ``work``, and exits the process if it raises. The consumer recovers from a dead executor, but would not
+    notice a dead thread."""
     try:
         work(*arguments)
     except BaseException:  # noqa: BLE001 - a signal handler that the application left behind may raise anything

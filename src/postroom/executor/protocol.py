@@ -25,23 +25,22 @@ from postroom.wire.event import Progress
 from postroom.wire.message import Message
 
 SOFT_LIMIT = signal.SIGURG
-"""Sent to an executor when one of its events is over its time limit, or is cancelled: TimeLimitReached or
-EventCancelled is raised in that worker. Workers have other uses for SIGALRM, and reset it to its default, which ends
-the process. The default of this one does nothing."""
+"""The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
+workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
 
 STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
 PROTOCOL = 6
-"""Raise it when the messages or the scoreboard change. If Postroom is updated while a consumer runs, the executors
-that it starts have the new code. They refuse, and the consumer ends. Every version must understand ``Start`` and
-``StartFailed`` for that."""
+"""The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
+consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
+and ``StartFailed``."""
 
 
 class Start(Struct, tag=1, array_like=True):
-    """Down, first: the application to import, the settings that the consumer's flags override, and what the lines of
-    its log look like. Consumers that do not send their ``protocol`` have the first one."""
+    """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
+    consumer that sends no ``protocol`` has version 1."""
 
     app: str
     flags: dict[str, str]
@@ -55,7 +54,7 @@ class Start(Struct, tag=1, array_like=True):
 
 
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
-    """A queue that has a worker, as the consumer needs to know it: its worker's options, and its own."""
+    """The options of a queue and its worker, as the consumer needs them."""
 
     name: str
     kind: WorkerKind
@@ -116,7 +115,7 @@ class Ready(Struct, tag=5, array_like=True):
 
 
 class Item(Message, array_like=True, gc=False):
-    """One event on its way down. Both sides name it by ``place``, its place on the scoreboard."""
+    """An event that is sent to the executor. Both sides identify it by ``place``, its index on the scoreboard."""
 
     place: int
 
@@ -144,9 +143,8 @@ class Work(Struct, tag=6, array_like=True):
 
 
 class Done(Struct, tag=7, array_like=True):
-    """Up: these events are consumed. ``seconds``: what they took together. ``memory``: the most that the executor
-    has used, in bytes; 0 if none of its queues has ``recycle_memory``. ``reply``: of a request, as JSON. Its event is
-    reported alone."""
+    """Up: these events are consumed, in ``seconds`` altogether. ``memory`` is the executor's peak in bytes, or 0 if
+    none of its queues has ``recycle_memory``. A request is reported alone, with its ``reply`` as JSON."""
 
     queue: str
     places: list[int]
@@ -156,8 +154,8 @@ class Done(Struct, tag=7, array_like=True):
 
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
-    """Up: this event was not consumed. ``places`` has only its own. ``needs_main_thread``: Python or a library has
-    refused to work on the worker's thread."""
+    """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
+    the error because the worker was not on the main thread."""
 
     queue: str
     places: list[int]
@@ -169,7 +167,7 @@ class Stop(Struct, tag=9, array_like=True):
 
 
 class GaveBack(Struct, tag=10, array_like=True):
-    """Up, after Stop or Recall: these have not started, and will not."""
+    """Up, after Stop or Recall: these events have not started, and the executor has discarded them."""
 
     places: list[int]
 
@@ -181,8 +179,8 @@ class Recall(Struct, tag=11, array_like=True):
 
 
 class GetStacks(Struct, tag=16, array_like=True):
-    """Down: say where the workers are. An executor that hangs in C does not answer, and neither does one that is
-    stopping."""
+    """Down: send the stack traces of the running workers. An executor that hangs in C, or is stopping, does not
+    answer."""
 
 
 class Stacks(Struct, tag=17, array_like=True):
@@ -192,7 +190,7 @@ class Stacks(Struct, tag=17, array_like=True):
 
 
 class Progressed(Struct, tag=18, array_like=True):
-    """Up: how far these events are, each by its queue and id. It may come after their outcome."""
+    """Up: progress reports, each with its event's queue and id. A report may arrive after the event's outcome."""
 
     events: list[tuple[str, str, Progress]]
 
@@ -207,7 +205,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def frame(message: Down | Up) -> bytes:
-    """The message as it crosses the socket."""
+    """Encodes a message for the socket, with its length prefix."""
     body = _encode(message)
     return len(body).to_bytes(4, "little") + body
 
@@ -236,9 +234,8 @@ class Frames:
 
 
 def sender(sock: socket.socket) -> Callable[[Up], None]:
-    """Returns the executor's way to send a message, which any thread may use. It waits if the consumer is slow to
-    read. If the consumer is gone, this process ends at once. So does a child that the application forked while it
-    started, because that is no second executor."""
+    """Returns a thread-safe function that sends a message to the consumer, and blocks if the consumer reads slowly.
+    It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
     lock, pid = threading.Lock(), os.getpid()
 
     def send(message: Up) -> None:
@@ -267,15 +264,14 @@ SENT, RUNNING, FINISHED = 0, 1, 2
 
 
 class Scoreboard:
-    """Memory that consumer and executor share: what each slot is busy with, and the state of each event.
+    """Memory that consumer and executor share: the event in each slot, and the state of each event.
 
-    The executor writes an event's state before and after it is consumed. If the executor dies, the consumer reads
-    here exactly which events were running, and which were consumed and not reported yet. It also reads how long each
-    slot has been busy. All processes of a machine share the monotonic clock.
+    The executor writes an event's state before and after consuming it. If the executor dies, the consumer reads here
+    exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
+    has been busy, because all processes of a machine share the monotonic clock.
 
-    ``states``: the state of each event, by its place. A slot has three numbers of 8 bytes: the place of its event (of
-    a batch, the first), since when, and the time that the consumer writes to end the event that has been there since
-    then.
+    ``states`` is indexed by an event's place. A slot has three numbers of 8 bytes: the place of its event (the first
+    of a batch), the event's start time, and a copy of that time, which the consumer writes to cancel the event.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
@@ -291,7 +287,7 @@ class Scoreboard:
             self._times = memory[:states].cast("d")
 
     def close(self) -> None:
-        """Unmaps it and closes its descriptor."""
+        """Unmaps the memory and closes its descriptor."""
         for view in (self.states, self._places, self._times):
             view.release()
         self._memory.close()
@@ -304,7 +300,7 @@ class Scoreboard:
             states[place] = state
 
     def occupy(self, slot: int, place: int) -> float:
-        """The event runs in this slot from now on. Returns the time, in monotonic seconds."""
+        """Marks the event as running in this slot. Returns its start time, in monotonic seconds."""
         self.states[place] = RUNNING
         now = time.monotonic()
         # In this order: the consumer may read in between, and must never find an event with a time before it.
@@ -313,24 +309,24 @@ class Scoreboard:
         return now
 
     def vacate(self, slot: int) -> None:
-        """The slot is idle. Its time stays, for a consumer that has just read the place."""
+        """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
         self._places[3 * slot] = 0
 
     def occupant(self, slot: int) -> tuple[int, float]:
-        """The event in the slot (0: the slot is idle), and since when, in monotonic seconds."""
+        """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
         return self._places[3 * slot], self._times[3 * slot + 1]
 
     def end(self, slot: int, since: float) -> None:
-        """The event that has been in the slot since this time is to end."""
+        """Requests the cancellation of the event that started in this slot at the time ``since``."""
         self._times[3 * slot + 2] = since
 
     def is_to_end(self, slot: int, since: float) -> bool:
-        """Whether the event that has been in the slot since this time is to end."""
+        """Returns whether the event that started in this slot at the time ``since`` is to be cancelled."""
         return self._times[3 * slot + 2] == since
 
 
 def new_scoreboard_file() -> int:
-    """Returns a file descriptor of nameless memory. It is freed when the last process has closed it."""
+    """Returns a file descriptor of anonymous memory, which is freed when the last process has closed it."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("postroom-scoreboard")
     import tempfile  # only some systems need it

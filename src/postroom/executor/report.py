@@ -11,15 +11,18 @@ from .protocol import FINISHED, Done, Failed, Item, Scoreboard
 from .runner import QueueRunner
 
 MOST_TOGETHER: Final = 100  # events that are reported in one message
-SLOW: Final = 0.005  # seconds from which the outcome of an event does not wait for others
-LONGEST: Final = 0.05  # seconds for which an outcome waits for others, if the next event takes long
+SLOW: Final = 0.005  # seconds of run time from which an outcome is sent at once
+LONGEST: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
 
 
 class Report:
-    """Sends the outcomes of ``runner`` to the consumer: successes together, all others at once. Any of the queue's
-    threads may use it. ``waiting`` has an item while outcomes wait for others: somebody must call ``flush`` soon.
-    ``measures_memory``: it also says how much memory this process has used. ``errors``: gets the exceptions
-    too, by the place of their event, for somebody in this process. An outcome contains only their text."""
+    """Sends the outcomes of ``runner`` to the consumer. Successes are batched, and failures and replies are sent at
+    once. Any of the queue's threads may use it.
+
+    ``waiting`` receives an item when outcomes are buffered, and its reader must call ``flush`` soon. With
+    ``measures_memory``, messages include the peak memory of this process. ``errors`` collects the exceptions by their
+    event's place, because an outcome contains only their text.
+    """
 
     def __init__(
         self,
@@ -43,7 +46,7 @@ class Report:
     def settle(
         self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
     ) -> None:
-        """One event was consumed, raised ``error``, or has this ``reply``."""
+        """Reports the outcome of one event: its ``error``, its ``reply``, or plain success."""
         seconds, place = time.monotonic() - started, item.place
         if error is not None:
             if self.errors is not None:
@@ -61,8 +64,8 @@ class Report:
             self.done([place], seconds, idle)
 
     def done(self, places: list[int], seconds: float, idle: bool) -> None:
-        """These are consumed, and marked so. They are reported at once if they took over 5 ms or no other event waits
-        (``idle``), and otherwise with the next ones."""
+        """Reports successes that are already marked on the scoreboard. They are sent at once if they took over 5 ms
+        or no other event waits (``idle``), and are otherwise buffered."""
         slow = seconds >= SLOW
         with self._lock:
             if slow:  # alone, so that the log can say how long it took
@@ -75,7 +78,7 @@ class Report:
                 self.waiting.put(None)
 
     def flush(self) -> None:
-        """Sends the outcomes that wait for others."""
+        """Sends the buffered outcomes."""
         with self._lock:
             self._flush()
 

@@ -62,7 +62,7 @@ class QueueRunner:
             partial(each.around_delivery, name) for each in self._select(Extension.around_delivery)
         ]
         self.maintenance = [partial(each.maintain, name) for each in self._select(Extension.maintain)]
-        """What is to be called about once a second, on a thread that runs no worker."""
+        """The functions to call about once a second, on a thread that runs no worker."""
         self._admitting = self._select(Extension.admit)
 
     def run(self, item: Item, restart_time_limit: Callable[[], None]) -> bytes | None:
@@ -79,7 +79,7 @@ class QueueRunner:
         return self.handler(attempt)
 
     def hand_on(self, attempt: Attempt, returned: Any) -> bytes | None:
-        """Passes on the result of an event for which somebody waits. Returns the reply if it is a request."""
+        """Passes an awaited result to the extensions. Returns the reply if the event is a request."""
         if attempt.result_deferred:
             return None
         headers = attempt.messages[0].headers
@@ -125,7 +125,7 @@ class QueueRunner:
             )
 
     def decode(self, body: bytes, headers: Headers) -> Any:
-        """The payload. Raises Undecodable."""
+        """Returns the payload, upgraded if it has an older version. Raises Undecodable."""
         version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
         try:
             if version < self.queue.version:
@@ -147,7 +147,7 @@ class QueueRunner:
         return self.queue.codec.convert(data)
 
     def stop(self) -> None:
-        """Lets the worker close what it opened."""
+        """Calls the worker's ``stop``, if it is a class."""
         if self._worker is not None:
             self.context.run(self._worker.stop)
 
@@ -184,7 +184,7 @@ def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
 
 
 def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
-    """Returns the same handler for an async worker."""
+    """Returns a handler like that of ``_in_this_process``, for an async worker."""
     forks = _forks
 
     async def consume(attempt: Attempt) -> Any:

@@ -1,4 +1,4 @@
-"""The place of one running event in an executor, and its soft time limit."""
+"""Tracks one running event of an executor, and enforces its soft time limit."""
 
 import ctypes
 import threading
@@ -11,14 +11,12 @@ from .protocol import Scoreboard
 
 
 class Slot:
-    """One of the events that an executor consumes at a time, and its soft time limit. The consumer measures the time
-    on the scoreboard, and sends a signal; then ``enforce`` raises TimeLimitReached in the worker. In the same way it
-    raises EventCancelled if somebody cancels the event.
+    """Holds one running event at a time. The consumer measures its time on the scoreboard and sends a signal,
+    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled is raised in the same way.
 
-    ``arm`` comes before the worker runs, and ``disarm`` right after it: from then on nothing is raised. ``vacate``
-    comes when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at
-    the hard limit. ``started``: when the latest event was armed, in monotonic seconds. ``stack`` returns where the
-    worker is; any thread may call it.
+    Call ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate`` when the outcome is reported. Until
+    then the consumer sees the event in its slot, and kills the executor at the hard limit. ``started`` is when the
+    latest event was armed, in monotonic seconds. Any thread may call ``stack`` for the worker's stack trace.
     """
 
     def __init__(self, scoreboard: Scoreboard, slot: int, timeout: float | None) -> None:
@@ -35,19 +33,19 @@ class Slot:
         self._thread = threading.get_ident()
 
     def arm(self, place: int) -> None:
-        """The calling thread begins with this event."""
+        """Marks the event as running on the calling thread, and starts its time limit."""
         self._thread = threading.get_ident()
         self._fired = None
         self.started = self._scoreboard.occupy(self._slot, place)
         self._armed = True
 
     def restart(self) -> None:
-        """The event has its whole time limit again."""
+        """Restarts the event's time limit."""
         self._fired = None
         self._scoreboard.occupy(self._slot, self.place)
 
     def disarm(self) -> BaseException | None:
-        """The worker has ended. Returns what ``enforce`` raised in it."""
+        """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any."""
         with self._lock:
             self._armed = False
         if self._fired is not None and self._thread != threading.main_thread().ident:
@@ -57,11 +55,10 @@ class Slot:
 
     @property
     def place(self) -> int:
-        """Of the event in it; 0 if the slot is idle."""
+        """The place of the slot's event on the scoreboard, or 0 if the slot is idle."""
         return self._scoreboard.occupant(self._slot)[0]
 
     def vacate(self) -> None:
-        """The slot is idle."""
         self._scoreboard.vacate(self._slot)
 
     def enforce(self, now: float) -> None:

@@ -1,4 +1,4 @@
-"""Where a worker is at this moment."""
+"""Formats the stack traces of running workers."""
 
 import os
 import sys
@@ -12,19 +12,18 @@ if TYPE_CHECKING:
     import asyncio
 
 MOST_FRAMES: Final = 20
-"""The innermost ones."""
 
 _OURS = os.path.dirname(__file__)  # noqa: PTH120
 
 
 def of_thread(thread: int) -> str:
-    """The stack of the worker that this thread runs, as in a traceback. Empty if the thread has ended."""
+    """Returns the stack trace of the worker on this thread. Empty if the thread has ended."""
     frame = sys._current_frames().get(thread)
     return "" if frame is None else _text([each for each, _ in traceback.walk_stack(frame)])
 
 
 def of_task(task: "asyncio.Task[Any]") -> str:
-    """The stack of the worker that this task runs, with all coroutines that await one another."""
+    """Returns the stack trace of the worker in this task, through all coroutines that it awaits."""
     return _text(list(_awaited(task.get_coro()))[::-1])
 
 
@@ -37,7 +36,7 @@ def _awaited(coroutine: Any) -> Iterator[FrameType]:
 
 
 def _text(frames: list[FrameType]) -> str:
-    """``frames``: the innermost first. The executor's own, and what is around them, are left out."""
+    """Formats frames, given innermost first. The executor's own frames and their callers are left out."""
     of_worker = takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MOST_FRAMES])
     lines = [(frame, frame.f_lineno) for frame in of_worker]
     return "".join(traceback.StackSummary.extract(reversed(lines)).format())

@@ -1,5 +1,5 @@
-"""What workers log: lines as those of the consumer, with the queue and the event. The application's own handlers come
-first."""
+"""Formats the log records of workers like the consumer's, with their queue and event. The application's own handlers
+take precedence."""
 
 import io
 import logging
@@ -23,7 +23,7 @@ _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__)  # noqa: PTH120
 
 
 def log_to_stderr(style: LogStyle) -> "WorkerLog":
-    """To be called before the application is imported; then call ``imported``."""
+    """Installs the handler. Call this before the application is imported, and ``WorkerLog.imported`` afterwards."""
     log = WorkerLog(style)
     logging.root.addHandler(log)
     if isinstance(sys.stdout, io.TextIOWrapper):  # what a worker prints is there when it happens, not 8 kB later
@@ -32,7 +32,7 @@ def log_to_stderr(style: LogStyle) -> "WorkerLog":
 
     @wraps(configure)
     def basic_config(**how: Any) -> None:
-        """It does nothing if the root logger has a handler. Ours does not count."""
+        """Removes our handler first, because ``basicConfig`` does nothing if the root logger has one."""
         log.withdraw()
         configure(**how)
 
@@ -41,11 +41,11 @@ def log_to_stderr(style: LogStyle) -> "WorkerLog":
 
 
 class WorkerLog(logging.StreamHandler[Any]):
-    """Writes what no handler of the application writes. Installed packages are heard from WARNING on, unless the
-    application has set a level.
+    """Writes the records that no handler of the application writes. Installed packages are logged from WARNING on,
+    unless the application has set a level.
 
-    ``running``: returns what the workers of this process do now. Threads that a worker has started do not know their
-    event. If only one runs, it is that. ``starting``: the queue whose worker starts now.
+    ``running`` returns the events that this process is consuming. If there is only one, records from threads that a
+    worker has started are attributed to it. ``starting`` is the queue whose worker is starting.
     """
 
     def __init__(self, style: LogStyle) -> None:
@@ -61,7 +61,7 @@ class WorkerLog(logging.StreamHandler[Any]):
         )
 
     def imported(self) -> None:
-        """The application is imported, and has set up its logging if it does."""
+        """Sets default levels and captures warnings, unless the application's import has configured logging."""
         root = logging.root
         if root.handlers != [self]:
             return
@@ -80,14 +80,14 @@ class WorkerLog(logging.StreamHandler[Any]):
             root.setLevel(logging.INFO)
 
     def withdraw(self) -> None:
-        """The application sets up its logging itself."""
+        """Removes this handler and its level, because the application configures logging itself."""
         logging.root.removeHandler(self)
         if self._sets_level:
             self._sets_level = False
             logging.root.setLevel(logging.WARNING)
 
     def filter(self, record: logging.LogRecord) -> Any:
-        """As ``logging.Handler.filter``."""
+        """Drops records that the application's handlers write, and those of installed packages below WARNING."""
         if _writes(logging.root, self):
             return False
         wanted = record.levelno >= logging.WARNING or not self._sets_level or not self._is_installed(record)
@@ -131,8 +131,8 @@ class WorkerLog(logging.StreamHandler[Any]):
 
 
 def _writes(logger: logging.Logger, ours: logging.Handler | None = None) -> bool:
-    """Whether the application has given this logger a handler. One for errors alone is an alarm and no log, such as
-    Django's mails to ADMINS."""
+    """Returns whether the application has given this logger a handler. A handler for errors alone, such as Django's
+    emails to ADMINS, does not count."""
     return any(
         handler is not ours and not isinstance(handler, logging.NullHandler) and handler.level < logging.ERROR
         for handler in logger.handlers
@@ -140,7 +140,7 @@ def _writes(logger: logging.Logger, ours: logging.Handler | None = None) -> bool
 
 
 def _silence_default_of_django() -> None:
-    """Without ``LOGGING``, Django writes the bare text of its own lines, and only with ``DEBUG``."""
+    """Removes Django's default console handler, which writes bare messages, and only with ``DEBUG``."""
     logger = logging.getLogger("django")
     for handler in logger.handlers[:]:
         only_debug = any(type(each).__name__ == "RequireDebugTrue" for each in handler.filters)
@@ -158,7 +158,7 @@ def _log_end_of_thread(ended: threading.ExceptHookArgs) -> None:
 
 @lru_cache(maxsize=1)
 def _timezone(name: str) -> tzinfo | None:
-    """``name``: what TZ says; it may be empty."""
+    """Returns the time zone that TZ names, or the system's if ``name`` is empty. None if Python cannot load it."""
     from zoneinfo import ZoneInfo  # many executors never log
 
     try:

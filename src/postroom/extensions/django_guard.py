@@ -17,7 +17,7 @@ class DjangoGuard(Extension):
     """Loaded in any process that has imported Django."""
 
     def on_connect(self, settings: Settings, broker: Broker) -> None:
-        """Raises SettingsError for either mistake. A real worker would run the events that a test publishes."""
+        """Raises SettingsError if the app is missing, or if a real worker would run the events of a test."""
         apps = getattr(sys.modules["django.apps"], "apps", None)
         if apps is None or not apps.ready:
             return

@@ -32,7 +32,7 @@ class Once(Extension):
         _inbox(queue)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Raises PostroomError if the table of the records is missing."""
+        """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
 

@@ -1,4 +1,4 @@
-"""Reports events that are given up to Sentry, if the application has initialised its SDK."""
+"""Reports events that have failed for good to Sentry, if the application has initialised its SDK."""
 
 import logging
 import sys
@@ -17,7 +17,7 @@ log = logging.getLogger("postroom")
 
 
 class Sentry(Extension):
-    """No hook raises: a report that fails is logged."""
+    """Sends the reports. If one cannot be sent, that is logged and no exception is raised."""
 
     @contextmanager
     def around_delivery(self, queue: str) -> Iterator[None]:

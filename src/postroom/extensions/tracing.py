@@ -1,7 +1,7 @@
-"""OpenTelemetry: a publish, its consume, and what that publishes are one trace.
+"""OpenTelemetry: puts a publish, its consume, and the events that the worker publishes into one trace.
 
-Only if the application has loaded OpenTelemetry's SDK. The context travels in W3C's headers ``traceparent`` and
-``tracestate``, so a retry belongs to the same trace, and other programs can go on with it.
+It applies only if the application has imported OpenTelemetry's SDK. The context travels in the W3C headers
+``traceparent`` and ``tracestate``, so a retry belongs to the same trace, and other programs can continue it.
 """
 
 from collections.abc import Iterator
@@ -74,7 +74,7 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
 
 
 def _attributes(operation: str, queue: str, ids: list[str]) -> dict[str, str | int]:
-    """As https://opentelemetry.io/docs/specs/semconv/messaging/ names them."""
+    """Returns a span's attributes, named as in https://opentelemetry.io/docs/specs/semconv/messaging/."""
     return {
         "messaging.system": "postroom",
         "messaging.operation.name": operation,
@@ -85,6 +85,6 @@ def _attributes(operation: str, queue: str, ids: list[str]) -> dict[str, str | i
 
 
 def _name(error: BaseException) -> str:
-    """The class of an exception, such as ``ValueError`` or ``shop.errors.SoldOut``."""
+    """Returns the name of an exception's class, such as ``ValueError`` or ``shop.errors.SoldOut``."""
     kind = type(error)
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"

@@ -1,1 +1,1 @@
-"""Events that wait in the user's own database, written there in the user's own transaction."""
+"""The transactional outbox: a table in the application's database, in which its transactions store events."""

@@ -1,4 +1,4 @@
-"""Writing to the outbox through a connection that the user hands over, in the transaction it is in."""
+"""Implements ``connection=``: writes to the outbox in the transaction of the caller's connection."""
 
 import inspect
 import sys
@@ -14,7 +14,7 @@ from .row_count import row_count
 from .rows import Transaction, insert, insert_cancellation, place_of
 
 IDLE = 0
-"""The status of a connection in no transaction, as psycopg and psycopg2 tell it."""
+"""The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
 
 _OF_SQLALCHEMY = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 
@@ -26,13 +26,12 @@ def write(
     delay: float,
     broker: Callable[[], Transactions | None] = lambda: None,
 ) -> None:
-    """Publishes the messages when the transaction commits.
+    """Writes the messages so that they are published when the caller commits.
 
-    ``connection``: of a DB-API driver, or SQLAlchemy's Connection or Session. The caller commits. ``broker``: as in
-    ``Transaction``.
-
-    Raises PostroomError for anything else, OutboxError where the database has no outbox; what else its driver
-    raises passes through."""
+    ``connection`` is a DB-API connection, or SQLAlchemy's Connection or Session. ``broker`` is described in
+    ``Transaction``. Raises PostroomError for any other object, and OutboxError if the database has no outbox. Other
+    errors of the driver pass through.
+    """
 
     def publish(transaction: Transaction) -> None:
         insert(transaction, queue, messages, delay)
@@ -45,7 +44,7 @@ def write(
 def write_cancellation(
     connection: Any, queue: str, event_id: str, running: bool, broker: Callable[[], Transactions | None]
 ) -> None:
-    """Cancels an event when the transaction commits. Otherwise as ``write``."""
+    """Writes the cancellation of an event, which takes effect at the commit. Raises the errors of ``write``."""
     _execute(connection, broker, lambda transaction: insert_cancellation(transaction, queue, event_id, running))
 
 
@@ -114,8 +113,8 @@ def _of_sqlalchemy(connection: Any) -> Transaction | None:
         return _of_driver(connection.connection)
 
     def execute(statement: str, values: Sequence[Any]) -> int:
-        # Through SQLAlchemy, so that it knows of the transaction that this begins, and commits it; and by its own
-        # parameters, whatever the driver's are.
+        # This goes through SQLAlchemy, so that it knows of the transaction that begins here, and commits it. Its
+        # named parameters work with every driver.
         named = {f"value{number}": value for number, value in enumerate(values)}
         return int(
             connection.execute(sqlalchemy.text(statement % tuple(f":{name}" for name in named)), named).rowcount
@@ -128,7 +127,7 @@ def _of_sqlalchemy(connection: Any) -> Transaction | None:
 
 
 def _wake_after(connection: Any, wake: Callable[[], None]) -> None:
-    """Calls ``wake`` when the transaction has ended, if anything tells us."""
+    """Calls ``wake`` when the transaction ends. Only a SQLAlchemy session, or psycopg in autocommit, allows this."""
     orm = sys.modules.get("sqlalchemy.orm")
     if orm is not None and isinstance(connection, orm.Session | orm.scoped_session):
         session = connection() if isinstance(connection, orm.scoped_session) else connection

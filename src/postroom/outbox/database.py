@@ -25,25 +25,24 @@ from .dialect import NOW, OUTBOX, RELAY, Dialect, schema
 from .rows import Row, place_of, row
 
 PATIENCE = 60.0
-"""Seconds to wait for a transaction of others on SQLite, after a publish."""
+"""Seconds for which the deletion of published rows waits for other transactions on SQLite."""
 
 LOCK_PATIENCE = 3600
-"""Seconds to wait for a queue's lock at most."""
+"""Seconds to wait for a queue's lock on MariaDB and MySQL."""
 
 AGAIN = 0.01
-"""Seconds before a lock is tried again."""
 
 SUFFIX = "-postroom-lock"
-"""Of the file beside an SQLite database that has its locks."""
+"""Appended to the path of an SQLite database to name its lock file."""
 
 BEAT = 5.0
-"""Seconds after which a relay writes again that it runs."""
+"""Seconds between two heartbeats of a relay."""
 
 GONE = 30.0
-"""Seconds without a sign of life after which a relay counts as ended."""
+"""Seconds without a heartbeat after which a relay counts as dead."""
 
 MOST_BYTES = 16 << 20
-"""Of bodies that are read together."""
+"""No further row is read once the bodies in a window have this size."""
 
 _BEGIN = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
@@ -52,9 +51,9 @@ SET LOCAL idle_in_transaction_session_timeout = {silence:.0f};
 SET LOCAL enable_sort = off;
 SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL
 """
-# READ COMMITTED, so that what is read after waiting for the lock is what is there then. What limits a request's
-# transaction does not limit this one: its time is that of a publish. Of a table that was empty when it was last
-# analysed, PostgreSQL believes that a queue's rows are few, and would read and sort all of them for each window.
+# READ COMMITTED makes rows visible that were committed during the wait for the lock. The application's timeouts are
+# turned off, because this transaction lasts as long as a publish. Sorting is turned off, because if the table was
+# empty when it was last analysed, PostgreSQL would read and sort all rows of a queue for each window.
 # transaction_timeout exists since PostgreSQL 17.
 
 _LIMITS = (
@@ -64,7 +63,7 @@ _LIMITS = (
     "idle_write_transaction_timeout",
     "max_execution_time",
 )
-"""The same for MariaDB and, the last one, MySQL. There they are set for the session."""
+"""The timeouts that are turned off for the session on MariaDB. The last one is MySQL's."""
 
 
 class MissingTables(OutboxError):
@@ -72,7 +71,8 @@ class MissingTables(OutboxError):
 
 
 class Waiting(Struct, frozen=True):
-    """What waits of one queue: how many events, and when the oldest was published, in seconds since the epoch."""
+    """A queue's backlog in the outbox: how many events, and when the oldest was published (seconds since the
+    epoch)."""
 
     queue: str
     depth: int
@@ -100,7 +100,7 @@ class Database:
         self._session: dict[str, str] = {}  # MariaDB's and MySQL's variables that were changed, with their old values
 
     def close(self) -> None:
-        """Ends the connection. Logs errors, because it is gone in any case."""
+        """Closes the connection. An error is only logged, because the connection is unusable in any case."""
         if self._session:
             # A pool gives the connection to the application.
             with suppress(OutboxError):
@@ -113,7 +113,7 @@ class Database:
             logging.getLogger("postroom").warning("closing the outbox in database %r: %s", self.name, error)
 
     def writable(self) -> bool:
-        """False for a replica: its outbox is emptied on its primary."""
+        """Returns False for a read-only database, such as a replica, whose outbox is drained on its primary."""
         if self.dialect.vendor == "postgresql":
             return not self.one("SELECT pg_is_in_recovery() OR current_setting('transaction_read_only')::boolean")
         if self.dialect.vendor == "mysql":
@@ -127,23 +127,23 @@ class Database:
         )
 
     def file(self) -> str:
-        """The file of an SQLite database. Empty if it has none."""
+        """Returns the path of an SQLite database, or an empty string if it has none."""
         if self.dialect.vendor != "sqlite":
             return ""
         return next((name for _, schema, name in self.do("PRAGMA database_list") if schema == "main"), "")
 
     def in_lost_log(self) -> bool:
-        """Whether this is an SQLite file whose write-ahead log other containers do not see."""
+        """Returns whether this is an SQLite file in WAL mode on a mount where other containers cannot see the log."""
         return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
     def create_tables(self) -> None:
-        """Makes the tables where they are missing."""
+        """Creates the outbox's tables if they are missing."""
         for statement in schema(self.dialect.vendor):
             self.do(statement)
 
     def queues(self) -> list[str]:
-        """The queues with events that wait."""
-        # From one to the next by the index, however many rows there are.
+        """Returns the queues that have rows in the outbox."""
+        # Each query jumps to the next queue in the index, however many rows there are.
         statement = f"SELECT queue FROM {OUTBOX} WHERE queue > {self.dialect.mark} ORDER BY queue LIMIT 1"  # noqa: S608
         names: list[str] = []
         while rows := self.do(statement, [names[-1] if names else ""]):
@@ -151,19 +151,20 @@ class Database:
         return names
 
     def waiting(self) -> list[Waiting]:
-        """What waits, by queue. The first row of a queue counts as its oldest."""
-        # The index alone is read for this, but for one row of each queue.
+        """Returns the backlog of each queue. A queue's first row counts as its oldest."""
+        # This reads only the index, and one row of each queue.
         counted = self.do(f"SELECT queue, COUNT(*) FROM {OUTBOX} GROUP BY queue ORDER BY queue")  # noqa: S608
         first = f"SELECT published FROM {OUTBOX} WHERE queue = {self.dialect.mark} ORDER BY id LIMIT 1"  # noqa: S608
         oldest = [(queue, depth, self.do(first, [queue])) for queue, depth in counted]
         return [Waiting(queue, depth, rows[0][0]) for queue, depth, rows in oldest if rows]
 
     def locked(self, queue: str, wait: bool, silence: float) -> AbstractContextManager[bool]:
-        """Holds the queue's lock, of which there is one in the database, and ends with it. Where another process
-        has it: waits if ``wait``, otherwise False. Deletions inside are kept, unless an exception is raised.
+        """Returns a context manager that holds the queue's lock. If another process has the lock, it waits if
+        ``wait`` is set, and otherwise yields False. Deletions inside it are committed unless an exception is raised.
 
-        A server takes the lock from who has asked nothing of it for ``silence`` seconds: of a machine that is gone
-        without a word it would not know for hours."""
+        A database server releases the lock after ``silence`` seconds without a statement. It would otherwise take
+        hours to notice that a machine has disappeared.
+        """
         if self.dialect.vendor == "postgresql":
             return self._locked_in_transaction(queue, wait, silence)
         if self.dialect.vendor == "mysql":
@@ -171,15 +172,16 @@ class Database:
         return self._locked_by_file(queue, wait)
 
     def oldest(self, queue: str, most: int) -> list[Row]:
-        """The first rows of the queue, in order: ``most`` of them, or fewer that hold MOST_BYTES or more."""
+        """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
+        ``MAX_WINDOW_BYTES``."""
         mark = self.dialect.mark
         sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {most}"  # noqa: S608
         sums = f"SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM ({sizes}) AS sizes"  # noqa: S608
         ((last,),) = self.do(f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MOST_BYTES}", [queue])  # noqa: S608
         if last is None:
             return []
-        # Numbers are given when a row is written and seen when its transaction commits, so that an earlier one may
-        # still come. It is of another session: those of one come in their order.
+        # A row gets its id at the insert but becomes visible at the commit, so a lower id may still appear. It is
+        # then from another session, because the rows of one session appear in order.
         rows = self.do(
             f"SELECT id, queue, published, meta, body FROM {OUTBOX} "  # noqa: S608
             f"WHERE queue = {mark} AND id <= {mark} ORDER BY id LIMIT {most}",
@@ -188,14 +190,14 @@ class Database:
         return [row(columns) for columns in rows]
 
     def delete(self, numbers: Sequence[int]) -> None:
-        """These are published."""
+        """Deletes the rows with these ids, which have been published."""
         if not numbers:
             return
         deletion = _deletion(self.dialect.vendor, [str(number) for number in numbers])
         if self.dialect.vendor != "sqlite":
             self.do(deletion)
             return
-        # Otherwise they would be published again. So this waits also for a long transaction.
+        # This waits even for a long transaction, because the rows would otherwise be published again.
         before = self.one("PRAGMA busy_timeout")
         self.do(f"PRAGMA busy_timeout = {self.patience * 1000:.0f}")
         try:
@@ -203,11 +205,11 @@ class Database:
         finally:
             self.do(f"PRAGMA busy_timeout = {before}")  # the connection may be a pool's
 
-    # Relays. Each writes again and again into the database that it does.
+    # Heartbeats of relays
 
     def beat(self, relay: str) -> None:
-        """The relay of this name runs. Those that have ended are forgotten."""
-        # In one statement, so that nobody misses it meanwhile.
+        """Records a relay's heartbeat, and deletes the rows of dead relays."""
+        # This is one statement, so that the relay's row is never missing.
         into = f"INTO {RELAY} (name, seen) VALUES ({self.dialect.mark}, {NOW[self.dialect.vendor]})"
         if self.dialect.vendor == "postgresql":
             self.do(f"INSERT {into} ON CONFLICT (name) DO UPDATE SET seen = excluded.seen", [relay])
@@ -216,15 +218,15 @@ class Database:
         self.do(f"DELETE FROM {RELAY} WHERE NOT {self._seen()}")  # noqa: S608
 
     def leave(self, relay: str) -> None:
-        """The relay of this name ends."""
+        """Deletes the row of a relay that is stopping."""
         self.do(f"DELETE FROM {RELAY} WHERE name = {self.dialect.mark}", [relay])  # noqa: S608
 
     def relays(self) -> int:
-        """How many relays run."""
+        """Returns how many relays have a recent heartbeat."""
         return int(self.one(f"SELECT COUNT(*) FROM {RELAY} WHERE {self._seen()}"))  # noqa: S608
 
     def _seen(self) -> str:
-        # Nor far ahead, where a clock was set back.
+        # A heartbeat far in the future does not count either: the clock was set back.
         now = NOW[self.dialect.vendor]
         return f"(seen BETWEEN {now} - {GONE} AND {now} + {GONE})"
 
@@ -232,7 +234,7 @@ class Database:
 
     @contextmanager
     def _locked_in_transaction(self, queue: str, wait: bool, silence: float) -> Iterator[bool]:
-        # Of a transaction, not of a session: a pooler may put sessions together.
+        # The lock belongs to the transaction, because a pooler may share a session among clients.
         self.do(_BEGIN.format(silence=silence * 1000))
         try:
             key = _lock_number(queue)
@@ -250,18 +252,18 @@ class Database:
             names = ", ".join(f"'{name}'" for name in ("wait_timeout", *_LIMITS))
             self._session = dict(self.do(f"SHOW SESSION VARIABLES WHERE Variable_name IN ({names})"))
         self._set_session(dict.fromkeys(self._session, "0") | {"wait_timeout": str(math.ceil(silence))})
-        # To this server names that differ in case alone are one: who reads the rows of one gets those of the other.
+        # The server compares names without regard to case, so queues that differ only in case share a lock.
         database = hashlib.md5(str(self.one("SELECT DATABASE()")).encode(), usedforsecurity=False).hexdigest()
         name = f"'postroom:{database}{_lock_number(queue.lower()):x}'"
         locked = self.one(f"SELECT GET_LOCK({name}, {LOCK_PATIENCE if wait else 0})")
         if locked is None or (wait and not locked):
-            # NULL: somebody has ended the wait, which says nothing about who has the lock.
+            # NULL means that the wait was killed, and says nothing about the lock's holder.
             raise OutboxError(f"the outbox in database {self.name!r}: waited in vain for the lock of queue {queue!r}")
         if not locked:
             yield False
             return
         try:
-            # Whatever level the connection has, READ UNCOMMITTED too: what is not committed is not there yet.
+            # The connection may be READ UNCOMMITTED, and uncommitted rows must not be published.
             self.do("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             self.do("START TRANSACTION")
             try:
@@ -275,9 +277,9 @@ class Database:
 
     @contextmanager
     def _locked_by_file(self, queue: str, wait: bool) -> Iterator[bool]:
-        """By a byte in a file beside the database. It is free when its process has ended, however that ended. A
-        database in memory has no file, and no other process."""
-        # Not by a transaction, which would keep everybody from writing while the broker is waited for.
+        """Locks one byte of a file beside the database, which the system releases when the process ends. An in-memory
+        database needs only the lock among threads."""
+        # A transaction would block all writers while the publish waits for the broker.
         database, place = self.file(), _lock_number(queue)
         mine = _threads.setdefault((database, place), threading.Lock())
         if not mine.acquire(blocking=wait):
@@ -305,7 +307,7 @@ class Database:
     # Statements ---------------------------------------------------------------------------------------
 
     def one(self, statement: str, values: Sequence[Any] = ()) -> Any:
-        """The first column of the first row."""
+        """Executes a statement, and returns the first column of its first row."""
         return self.do(statement, values)[0][0]
 
     def do(self, statement: str, values: Sequence[Any] = ()) -> Sequence[Any]:
@@ -333,8 +335,7 @@ class Database:
 
 def _deletion(vendor: str, numbers: list[str]) -> str:
     if vendor == "mysql":
-        # Each is looked up. For a list it may read the whole table, and wait for all transactions that have written
-        # to it.
+        # The join looks up each id. For IN, MySQL may scan the table and wait for all transactions that wrote to it.
         listed = " UNION ALL SELECT ".join([f"{numbers[0]} AS id", *numbers[1:]])
         return f"DELETE its FROM (SELECT {listed}) AS gone STRAIGHT_JOIN {OUTBOX} AS its ON its.id = gone.id"
     listed = ",".join(numbers)
@@ -343,17 +344,17 @@ def _deletion(vendor: str, numbers: list[str]) -> str:
     return f"DELETE FROM {OUTBOX} WHERE id {among}"  # noqa: S608 - whole numbers
 
 
-# The locks of queues, where the database itself has none that lasts while a broker is waited for.
+# File locks, for SQLite
 
 
 def _lock_number(queue: str) -> int:
-    """The lock's number: 63 bits of a hash."""
+    """Returns the number of a queue's lock: 63 bits of a hash of its name."""
     digest = hashlib.sha256(f"postroom outbox {queue}".encode()).digest()
     return int.from_bytes(digest[:8], "big") >> 1
 
 
-# These locks are a process's, not a thread's, and all go when it closes any descriptor of the file: so there is one
-# for each file, never closed, and a lock of the process's own for its threads.
+# File locks belong to the process, and closing any descriptor of the file releases them all. So each file is opened
+# once and never closed, and threads exclude one another with these locks.
 _threads: dict[tuple[str, int], threading.Lock] = {}
 
 
@@ -364,7 +365,7 @@ def _open(database: str) -> int:
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
     except FileExistsError:
         return os.open(file, os.O_RDWR)
-    share(file, database)  # all who may write to it use the lock too
+    share(file, database)  # every user who may write to the database needs the lock too
     return descriptor
 
 
@@ -375,8 +376,8 @@ def _take(file: int, place: int, wait: bool) -> bool:
         except (BlockingIOError, PermissionError):
             return False
         except OSError as error:
-            # To Linux, the threads of a process are one: if those of two processes wait for locks of different
-            # queues, it sees a deadlock where there is none.
+            # Linux detects deadlocks by process. So it reports a false one if threads of two processes wait for the
+            # locks of different queues.
             if error.errno != errno.EDEADLK:
                 raise
             sleep(AGAIN)

@@ -1,4 +1,4 @@
-"""Which database a connection belongs to, and how statements differ there."""
+"""Detects the database behind a connection, and holds the SQL that differs between databases."""
 
 import sys
 from typing import Any
@@ -27,7 +27,7 @@ NOW = {
     "mysql": "UNIX_TIMESTAMP()",
     "sqlite": "((julianday('now') - 2440587.5) * 86400.0)",
 }
-"""In seconds since the epoch, by the database's clock: those of the machines that write and read there may differ."""
+"""SQL for the database's time in seconds since the epoch. The clocks of its clients may differ from one another."""
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS postroom_outbox (
@@ -59,19 +59,19 @@ _TYPES = {
 
 
 class Dialect(Struct, frozen=True):
-    """``vendor``: postgresql, mysql (MariaDB too) or sqlite, as Django names them. ``mark``: what stands in a
-    statement for a parameter. ``error``: the base of what the driver raises."""
+    """A database's SQL dialect. ``vendor`` is postgresql, mysql (also for MariaDB) or sqlite, as in Django. ``mark``
+    is the placeholder for a parameter, and ``error`` is the base class of the driver's exceptions."""
 
     vendor: str
     mark: str = "%s"
     error: type[Exception] = Exception
 
     def marks(self, count: int) -> str:
-        """So many parameters in parentheses."""
+        """Returns ``count`` placeholders in parentheses."""
         return f"({', '.join([self.mark] * count)})"
 
     def is_missing_table(self, error: BaseException) -> bool:
-        """Whether the driver's error says that a table is not there."""
+        """Returns whether the driver's error means that one of Postroom's tables is missing."""
         if not isinstance(error, self.error) or "postroom_" not in str(error):
             return False
         if self.vendor == "sqlite":
@@ -80,8 +80,8 @@ class Dialect(Struct, frozen=True):
 
 
 def code_of(error: BaseException) -> object:
-    """A server writes its errors in its own language, but their codes are the same everywhere: an SQLSTATE from
-    PostgreSQL, a number from MariaDB, MySQL and SQLite. None without a code. ``error`` is a driver's, or Django's."""
+    """Returns the code of a driver's or Django's error, or None: an SQLSTATE from PostgreSQL, a number from MariaDB,
+    MySQL and SQLite. Unlike the message, the code does not depend on the server's language."""
     cause = error.__cause__ or error
     if cause.args and isinstance(cause.args[0], int):
         return cause.args[0]
@@ -93,9 +93,8 @@ def code_of(error: BaseException) -> object:
 
 
 def dialect_of(connection: Any) -> Dialect:
-    """That of a DB-API connection (https://peps.python.org/pep-0249/). Raises PostroomError for one that is not
-    known."""
-    # A wrapper that measures a connection may be a subclass of the driver's.
+    """Returns the dialect of a DB-API connection. Raises PostroomError if its driver is not supported."""
+    # An instrumented connection may be a subclass of the driver's.
     modules = (kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__)
     driver = next((module for module in modules if module in _VENDORS), None)
     if driver is None:
@@ -108,6 +107,6 @@ def dialect_of(connection: Any) -> Dialect:
 
 
 def schema(vendor: str) -> list[str]:
-    """The statements that make the tables where Django's migrations do not: postgresql, mysql or sqlite."""
+    """Returns the statements that create the outbox's tables, for applications without Django's migrations."""
     statements = [statement.strip() for statement in _TABLES.format(**_TYPES[vendor]).split(";")]
     return [*filter(None, statements), *([] if vendor == "mysql" else [_INDEX])]

@@ -1,10 +1,10 @@
-"""How many rows a statement has found or written, on a connection that the application may have put in any mode."""
+"""Reads a cursor's row count, also in psycopg's pipeline mode."""
 
 from typing import Any
 
 
 def row_count(cursor: Any) -> int:
-    """The ``rowcount`` of a DB-API cursor's last statement.
+    """Returns the ``rowcount`` of a DB-API cursor's last statement.
 
     In psycopg's pipeline mode it is -1 until the result is fetched, so this waits for the result, and raises the
     statement's error. It does not synchronise the pipeline, which in autocommit would commit it."""

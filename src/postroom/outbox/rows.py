@@ -1,4 +1,4 @@
-"""Events as rows of the outbox."""
+"""Inserts events into the outbox, and decodes its rows."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,13 +15,12 @@ from .dialect import OUTBOX, Dialect
 
 MOST_ROWS = 200
 MOST_BYTES = 1 << 20
-"""Of one statement. Servers limit its size, and SQLite the number of its parameters."""
+"""The limits of one INSERT. Servers limit a statement's size, and SQLite the number of its parameters."""
 
 
 class Meta(Struct, omit_defaults=True):
-    """What a row holds besides the body: the event's id, its headers, and when it is due, in seconds since the
-    epoch; 0: at once. ``cancel``: the row does not publish this event, but cancels it; ``running``: also if it is
-    running."""
+    """A row's column ``meta``. ``due`` is in seconds since the epoch, and 0 means at once. With ``cancel``, the row
+    cancels the event ``id`` instead of publishing it, and with ``running`` even if it has started."""
 
     id: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
     headers: Headers = {}
@@ -35,7 +34,7 @@ _decode = msgspec.json.Decoder(Meta).decode
 
 
 class Row(Struct, gc=False):
-    """One row. ``number`` is its place in the order."""
+    """A row of the outbox. ``number`` is its primary key, which defines the order."""
 
     number: int
     queue: str
@@ -44,19 +43,19 @@ class Row(Struct, gc=False):
 
 
 class Transaction(Struct):
-    """One that is open on a connection of the user's. ``broker`` returns what publishes in transactions, if the
-    broker can do that."""
+    """An open transaction of the application. ``broker`` returns the object that publishes directly inside
+    transactions, or None if the broker cannot do that."""
 
     place: ConnectionTarget
     dialect: Dialect
     execute: Execute
     broker: Callable[[], Transactions | None] = lambda: None
     wakes: list[Callable[[], None]] = []
-    """To be called after the commit, if that can be seen."""
+    """Functions that wake consumers. They are called after the commit, if the commit can be observed."""
 
 
 def place_of(connection: Any) -> ConnectionTarget:
-    """Where a connection of psycopg or psycopg2 leads. An empty place for other drivers."""
+    """Returns the server, database and user of a psycopg or psycopg2 connection. Empty for other drivers."""
     info: Any = getattr(connection, "info", None)
     if not hasattr(info, "dbname"):
         return ConnectionTarget()
@@ -64,8 +63,8 @@ def place_of(connection: Any) -> ConnectionTarget:
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:
-    """Writes the messages, in order: to the broker, or where that cannot be to the outbox. Returns how many the
-    broker has. What ``execute`` raises passes through."""
+    """Writes the messages in order, directly to the broker's tables if possible, and otherwise to the outbox. Returns
+    how many went to the broker. Errors of ``execute`` pass through."""
     dialect = transaction.dialect
     broker = transaction.broker() if dialect.vendor == "postgresql" else None
     one = dialect.marks(4)
@@ -88,8 +87,8 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
 
 
 def insert_cancellation(transaction: Transaction, queue: str, event_id: str, running: bool) -> bool:
-    """Cancels an event at the commit: in the broker, or where that cannot be by a row of the outbox. That stands
-    behind the row that publishes the event, if it is still there. Returns whether the outbox was used."""
+    """Cancels an event at the commit, directly in the broker's tables if possible. Otherwise it appends a row to the
+    outbox, which is relayed after the event's own row. Returns whether the outbox was used."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
         return False
@@ -111,7 +110,7 @@ def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
 
 
 def row(columns: Sequence[Any]) -> Row:
-    """From the columns id, queue, published, meta, body as the driver gives them. Raises OutboxError."""
+    """Decodes the columns id, queue, published, meta and body. Raises OutboxError if they are malformed."""
     number, queue, published, meta, body = columns
     try:
         known = _decode(_bytes(meta))
@@ -122,5 +121,5 @@ def row(columns: Sequence[Any]) -> Row:
 
 
 def _bytes(value: Any) -> bytes:
-    # SQLite keeps a text that another program has written as one.
+    # SQLite returns a string if another program has stored one.
     return value.encode() if isinstance(value, str) else bytes(value)

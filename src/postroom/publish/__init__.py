@@ -1,1 +1,1 @@
-"""The way in: from a payload to a broker that has it on disk."""
+"""Publishes events, sends requests and cancels events."""

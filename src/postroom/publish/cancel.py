@@ -1,4 +1,4 @@
-"""Takes events back that were published."""
+"""``cancel_event``, which cancels a published event."""
 
 from collections.abc import Callable
 from functools import partial
@@ -17,20 +17,20 @@ from .publish import headers_of, message_of, refuse_on_a_loop, send
 def cancel_event(
     queue: Queue[Any] | str, event_id: str, *, running: bool = False, connection: Any = None
 ) -> bool | None:
-    """Cancels an event that has not started: it is delayed, or waits for a worker. ``running``: also one that is
-    running. Then ``EventCancelled`` is raised in its worker, and the event is not tried again.
+    """Cancels an event that is delayed or waits for a worker. With ``running``, it also cancels a running event:
+    ``EventCancelled`` is raised in its worker, and the event is not retried.
 
-    Returns True if it is cancelled, and False if it has run, runs on, or does not exist. Returns None if that is not
-    known: it does not run if it still waits. That is so on RabbitMQ for an event that waits in its queue, and in a
-    transaction, because then the event is cancelled when that commits. ``connection``: outside Django, the connection
-    of the transaction, as for ``queue_json_publish``.
+    Returns True if the event is cancelled, and False if it has run, keeps running, or does not exist. Returns None if
+    the outcome is unknown, in which case the event will not run if it is still waiting. This happens on RabbitMQ for
+    an event that waits in its queue, and in a transaction, where the cancellation takes effect at the commit. Outside
+    Django, pass the transaction's ``connection``, as for ``queue_json_publish``.
 
     If the queue's worker is declared ``once=True`` and ``running`` is not set, this always returns True or False: it
-    records the event's id as done, in the transaction that is open, if there is one. If the event is running, this
-    waits for its end. An event that is published later with the same id will not run.
+    records the event's id as done, in the open transaction if there is one. If the event is running, this waits for
+    its end. An event that is published later with the same id will not run.
 
-    Raises BrokerError if the broker cannot be asked, OutboxError if the database has no outbox, and PostroomError if
-    it is locked for too long.
+    Raises BrokerError if the broker is unavailable, OutboxError if the database has no outbox, and PostroomError if
+    the database is locked for too long.
     """
     if connection is None:
         refuse_on_a_loop("cancel_event", "asyncio.to_thread(cancel_event, …)")

@@ -1,4 +1,4 @@
-"""Publishing: from a payload to a broker that has it on disk."""
+"""``queue_json_publish`` and its variants: they validate an event, and send it to the broker or an outbox."""
 
 import sys
 import time
@@ -41,24 +41,27 @@ def queue_json_publish(
 ) -> str:
     """Publishes one event and returns its id once the broker has it on disk.
 
-    ``payload``: of the queue's type, or, with a queue's name, a mapping of its fields. ``delay``: seconds, or a
-    ``timedelta``, until it is due, up to a year; not for a queue with ``order_by``. ``at``: instead of a delay, the
-    time at which it is due, with a time zone. ``expires``: seconds or a ``timedelta`` from now: if the event has not
-    started by then, it is acknowledged without running. ``urgent``: it overtakes the events of its queue that wait
-    and are not urgent; not for a queue with ``order_by``. ``event_id``: yours, 1 to 128 printable characters, to
-    publish the same again after PublishUnknown; by default a new ULID. ``headers``: metadata that travels along.
+    - ``payload``: an object of the queue's type, or, if the queue is given by name, a mapping of its fields.
+    - ``delay``: seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by``.
+    - ``at``: the time at which it is due, with a time zone, instead of a delay.
+    - ``expires``: seconds or a ``timedelta`` after which the event is discarded if it has not started.
+    - ``urgent``: it overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
+    - ``event_id``: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event
+      again after PublishUnknown.
+    - ``headers``: metadata that travels with the event.
+    - ``outbox``: False publishes at once, even in a transaction.
+    - ``using``: in Django, the database whose transaction to join if several are open. The default is the one named
+      "default", or else the first.
+    - ``connection``: outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose transaction
+      to join. ``postroom relay`` publishes the event after the commit.
 
-    In Django, inside ``transaction.atomic()``, it is written to the outbox, a table, as part of the transaction, and
-    published once that has committed; never if it, or its savepoint, is rolled back. ``using``: the database whose
-    transaction counts, where several are open; by default the one named default, or else the first.
-    ``outbox=False``: at once, whatever is open. ``connection``: elsewhere, a DB-API connection or SQLAlchemy's
-    Connection or Session, to write it to the outbox in its transaction; ``postroom relay`` publishes it when that has
-    committed. If the broker is the same PostgreSQL database, there is no outbox: the transaction writes it into its
-    queue.
+    Inside Django's ``transaction.atomic()``, or with ``connection``, the event is written to the outbox table as part
+    of the transaction. It is published after the commit, and never if the transaction or its savepoint is rolled
+    back. If the broker is the same PostgreSQL database, the transaction writes it directly into its queue.
 
-    Raises WrongPayload or UnknownQueue before anything is sent; NotPublished when it is certainly not in the
-    queue, PublishUnknown when it may be, both within ``publish_timeout`` (5 s); OutboxError where the database has no
-    outbox; PostroomError on a running event loop, which it would block (not with ``connection``, which is yours).
+    Raises WrongPayload or UnknownQueue before anything is sent. Within ``publish_timeout`` (5 s), raises NotPublished
+    if the event is certainly not in the queue, and PublishUnknown if it may be. Raises OutboxError if the database
+    has no outbox, and PostroomError if it would block a running event loop, unless ``connection`` is given.
     """
     if connection is None:  # a connection of the caller's own may block the loop
         refuse_on_a_loop("queue_json_publish", "aqueue_json_publish")
@@ -79,8 +82,8 @@ async def aqueue_json_publish(
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
 ) -> str:
-    """``queue_json_publish`` for async code: waits for the broker in a thread, with the context kept. Async code
-    has no transactions in Django, so there it is published at once."""
+    """Publishes like ``queue_json_publish``, but waits for the broker in a thread. Django has no transactions in
+    async code, so the event is published at once."""
     declared = registry.queue(queue)
     message = message_of(declared, payload, event_id, headers_of(declared, headers, expires, urgent))
     import asyncio
@@ -102,11 +105,11 @@ def queue_json_publish_many(
     using: str | None = None,
     connection: Any = None,
 ) -> list[str]:
-    """Publishes many events in order, by windows of 1,000, and returns their ids once all are on disk.
+    """Publishes many events in order, in windows of 1,000, and returns their ids once all are on disk.
 
-    All payloads are checked before the first is sent. Raises as ``queue_json_publish``, with ``publish_timeout`` for
-    each window; none is begun after one that failed, and the error's
-    ``unpublished`` holds the ids of those that are not, or may not be, in the queue.
+    All payloads are validated before the first is sent. Raises the errors of ``queue_json_publish``, and
+    ``publish_timeout`` applies to each window. After a window has failed, no further one is sent, and the error's
+    ``unpublished`` has the ids of the events that are not, or may not be, in the queue.
     """
     if connection is None:
         refuse_on_a_loop("queue_json_publish_many", "asyncio.to_thread(queue_json_publish_many, …)")
@@ -125,11 +128,11 @@ def queue_json_publish_many(
     return [message.id for message in messages]
 
 
-# What is checked before anything is sent.
+# Validation
 
 
 def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: Headers) -> Message:
-    """A new event of this payload. Raises WrongPayload, and PostroomError for an id that cannot be one."""
+    """Returns the message for a new event. Raises WrongPayload, and PostroomError for an invalid id."""
     body = body_of(queue, payload)
     if event_id is None:
         event_id = new_id()
@@ -139,8 +142,8 @@ def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: H
 
 
 def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
-    """The headers, with the event's key where the queue has an order or limits."""
-    # From the body: the key is that of what the worker will see, whatever form the payload was given in.
+    """Adds the event's key to the headers if the queue has an order or limits, and returns them."""
+    # The key is read from the decoded body, so that it matches the payload that the worker will see.
     if queue.order is not None:
         headers[h.KEY] = queue.order.key(queue.codec.decode(body))
     elif queue.throttle is not None:
@@ -151,7 +154,7 @@ def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
 
 
 def body_of(queue: Queue[Any], payload: Any) -> bytes:
-    """The payload as JSON. Raises WrongPayload."""
+    """Encodes the payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
     body = queue.codec.encode(queue.name, payload)
     if len(body) > queue.max_bytes:
         raise WrongPayload(
@@ -167,8 +170,8 @@ def headers_of(
     expires: "float | timedelta | None" = None,
     urgent: bool = False,
 ) -> Headers:
-    """The headers of a new event: the publisher's own, the payload's version, the deadline, and whether it is urgent.
-    Raises PostroomError."""
+    """Returns a new event's headers: the publisher's own, and its version, deadline and urgency. Raises
+    PostroomError."""
     fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
     if urgent:
         if queue.order is not None:
@@ -196,7 +199,7 @@ def headers_of(
 
 
 def seconds_of(queue: Queue[Any], delay: "float | timedelta", at: "datetime | None" = None) -> float:
-    """The seconds until an event is due. Raises PostroomError."""
+    """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
     if at is not None:
         if delay:
             raise PostroomError(f"queue {queue.name!r}: give delay= or at=, not both")
@@ -230,20 +233,21 @@ def _seconds(name: str, value: "float | timedelta", queue: Queue[Any]) -> float:
 
 
 def refuse_on_a_loop(name: str, twin: str) -> None:
-    """Raises PostroomError, which names the awaitable twin, where an event loop runs on this thread."""
-    # asyncio is not imported for this. While another thread imports it, half of it is there, and no loop runs.
+    """Raises PostroomError if an event loop runs on this thread. The message recommends awaiting ``twin`` instead."""
+    # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
     running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     if running_loop is not None and running_loop() is not None and not serving():
         raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
 
 
-# The way to the broker.
+# Sending
 
 
 def send(
     queue: str, messages: Sequence[Message], delay: float, outbox: bool, using: str | None, connection: Any
 ) -> None:
-    """Sends the messages as asked for: through an outbox, at once, or as a framework prefers."""
+    """Sends the messages through the transaction of ``connection`` or of the application's database, or else at
+    once."""
     if serving() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
         start(lambda: send(queue, messages, delay, outbox, using, None), "postroom-destructor")
@@ -273,16 +277,17 @@ def send(
 
 
 def publish_now(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
-    """Publishes and returns when the broker has confirmed all. ``waited``: as for ``deliver``. Raises NotPublished or
-    PublishUnknown."""
+    """Calls ``deliver`` inside the extensions' ``around_publish``. Raises NotPublished or PublishUnknown."""
     surrounded(queue, messages, lambda: deliver(queue, messages, delay, waited))
 
 
 def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
-    """``publish_now`` without the application's middleware, which has run already for what comes out of an outbox.
+    """Publishes the messages and waits for the broker's confirmation. It calls no extension, because they have
+    already seen the events that come from an outbox.
 
-    ``waited``: how many seconds of this publish's time are over. A tenth is left in any case, and all of it if there
-    are several windows. In a stream, ``published`` is when the entry was appended, after its transaction's commit."""
+    ``waited`` is the part of the timeout that is used up. A tenth of the timeout always remains, and all of it if
+    there are several windows. Entries of a stream get the current time as ``published``.
+    """
     if is_stream(queue):
         now = time.time()
         messages = [Message(each.id, each.body, each.headers, now) for each in messages]

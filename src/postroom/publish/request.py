@@ -1,4 +1,4 @@
-"""``queue_json_request`` and its awaitable twin: ask a worker, and wait for its answer."""
+"""``queue_json_request`` and its async variant, which publish an event and wait for its worker's reply."""
 
 import time
 from collections.abc import Mapping
@@ -33,12 +33,13 @@ def queue_json_request(
 ) -> Any:
     """Publishes one event and returns what its worker's ``consume`` returned, as plain JSON values.
 
-    ``queue``, ``payload``, ``urgent`` and ``headers`` are those of ``queue_json_publish``. ``timeout``: seconds to
-    wait, up to a day; a request that is not begun by then never is. It is published at once, in a transaction too.
+    ``queue``, ``payload``, ``urgent`` and ``headers`` are those of ``queue_json_publish``. ``timeout`` is in seconds,
+    up to a day, and a request that has not started by then never runs. It is published at once, even in a
+    transaction.
 
-    Raises RequestFailed with the name and text of what the worker raised, which is not tried again; NoReply, a
-    TimeoutError, when none came in time or can come any more: it may have run all the same; NotPublished or
-    PublishUnknown within ``publish_timeout`` (5 s); and as ``queue_json_publish`` what is wrong with the call.
+    Raises RequestFailed if the worker raised an exception, which is not retried. Raises NoReply, a TimeoutError, if
+    no reply arrives in time or the reply is lost; the request may still have run. Also raises the errors of
+    ``queue_json_publish``.
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     declared, message = _request(queue, payload, timeout, urgent, headers)
@@ -60,7 +61,7 @@ def queue_json_request(
     reply.add_done_callback(settled)
     try:
         _publish(declared.name, message, timeout, reply)
-        # From now on the future's lock is for others: an exception from outside would leave it taken.
+        # Wait at the gate and not on the future, whose lock an asynchronous exception could leave held.
         answered.wait(until - time.monotonic())
     finally:
         if not outcome:
@@ -80,7 +81,8 @@ async def aqueue_json_request(
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
 ) -> Any:
-    """``queue_json_request`` for async code: while it waits it takes no thread. Cancel it to give up."""
+    """Sends a request like ``queue_json_request``, but occupies no thread while it waits. Cancel it to stop
+    waiting."""
     import asyncio
     from concurrent.futures import Future
 
@@ -126,7 +128,7 @@ def _request(
             f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"
         )
     message = message_of(declared, payload, None, headers_of(declared, headers, urgent=urgent))
-    message.headers.pop(h.KEY, None)  # it waits for nobody's order
+    message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
     message.headers[h.DEADLINE] = message.published + timeout
     return declared, message
 

@@ -1,1 +1,1 @@
-"""What is declared: queues, the workers that empty them, and the registry that both fill."""
+"""Declarations of queues and their workers."""

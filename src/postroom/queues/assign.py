@@ -1,4 +1,4 @@
-"""``@assign_queue``: which worker empties a queue, and how."""
+"""``@assign_queue``, which assigns a worker to a queue and validates its options."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -72,7 +72,7 @@ class Assignment(Struct, frozen=True):
 
 
 class _OtherOptions(Options, frozen=True, kw_only=True):
-    """Those that the application's own process uses."""
+    """Adds the options that are not sent to the consumer in this form."""
 
     every: "str | float | timedelta | Schedule | None" = None
     missed: Missed = "latest"
@@ -80,46 +80,41 @@ class _OtherOptions(Options, frozen=True, kw_only=True):
 
 
 class AssignQueue(_OtherOptions, frozen=True):
-    """Assigns the decorated worker to ``queue``: a Queue, or a name alone.
+    """Assigns the decorated worker to ``queue``, which is a Queue or a name.
 
-    The decorated thing is a ``Worker`` or ``BatchWorker`` subclass, or a plain or async function of one event.
-    With a name alone the payload type is read from its annotation.
+    The worker is a ``Worker`` or ``BatchWorker`` subclass, or a plain or async function of one event. If only a name
+    is given, the payload type is read from the worker's annotation.
 
-    ``timeout``: seconds one ``consume`` may take; then ``TimeLimitReached`` is raised in it, and after the
-    process's grace it is killed. None: no limit. ``concurrency``: how many events one executor has in hand at
-    once, by threads or, for async functions, tasks. ``processes``: how many executors.
-    ``dedicated``: the queue shares no process with others. It has an executor of its own, and a program of its own in
-    the files that ``postroom deploy`` prints. ``prefetch``: how many events a consumer holds; by default about one
-    second's work. ``batch_size``, ``batch_seconds``: a batch is
-    run when it has so many events or its oldest has waited so long. ``recycle_events``, ``recycle_memory``: the
-    executor is replaced after so many events, or when it has used so many bytes. ``burst``, ``steady``: how many
-    seconds the queue may need to clear before ``postroom check queues`` warns, and before it is critical: soon
-    after it was empty, and later.
+    - ``timeout``: seconds that one ``consume`` may take, or None. Then ``TimeLimitReached`` is raised in it, and
+      after a grace period its process is killed.
+    - ``concurrency``: how many events one executor runs at once, on threads or, for async functions, as tasks.
+    - ``processes``: how many executors run the worker.
+    - ``dedicated``: the queue gets its own executor, and its own program in the files of ``postroom deploy``.
+    - ``prefetch``: how many events a consumer holds. The default is about one second's work.
+    - ``batch_size``, ``batch_seconds``: a batch runs when it is full, or when its oldest event has waited this long.
+    - ``recycle_events``, ``recycle_memory``: the executor is replaced after this many events, or bytes of memory.
+    - ``burst``, ``steady``: the warning and critical thresholds of ``postroom check queues``, in seconds of estimated
+      drain time. ``burst`` applies soon after the queue was empty, and ``steady`` later.
+    - ``every``: a schedule on which the worker gets a ``Tick``: ``"5m"`` (s, m, h, d), seconds, a timedelta, or
+      ``cron("0 7 * * *", timezone="Europe/Berlin")``. Each time has one event, however many consumers run. Only after
+      a crash may it be published twice, with the same id.
+    - ``missed``: what is published for the times when no consumer ran: an event for the ``"latest"``, one for
+      ``"all"`` of them (up to 1,000), or ``"none"``.
+    - ``retry_rules``: overrides the queue's ``max_attempts`` and ``backoff`` for certain exceptions and their
+      subclasses. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the event at once.
+    - ``keep_results``: seconds for which ``event_status`` knows the worker's result, which must be JSON, or why the
+      event was buried. Results are stored in the broker, or with RabbitMQ in Django's database.
+    - ``once``: in Django, deduplicates events by their id. See below.
+    - ``using``: the alias of the database for ``once``, by default "default".
 
-    ``every``: the queue gets an event at these times: ``"5m"`` (s, m, h, d), seconds, a timedelta, or
-    ``cron("0 7 * * *", timezone="Europe/Berlin")``. The worker gets a ``Tick``. There is one event for each time,
-    however many consumers run; only after a crash it may be published twice, with the same id. ``missed``: if no
-    consumer ran for a while, ``"latest"`` publishes one event for the latest time, ``"all"`` one for each (up to
-    1,000), ``"none"`` nothing.
-
-    ``retry_rules``: how often and how fast to retry after certain exceptions, and their subclasses. For all others
-    the queue's own ``max_attempts`` and ``backoff`` apply. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the
-    event at once.
-
-    ``keep_results``: seconds for which ``event_status`` knows what the worker has returned, which must be JSON, or
-    why the event was buried. It is stored for each event, in the broker. With RabbitMQ it needs Django's database.
-
-    ``once``, in Django: ``consume`` runs in a transaction of the database ``using`` (its alias, "default" if left
-    out) that first records the event's id. A known id is acknowledged without running. So what ``consume`` writes to
-    *that database*, and what it publishes in the transaction, comes to be once, whatever is delivered twice: by a
-    crash between commit and acknowledgement, a lost connection, a relay or a publisher that sent the same id again.
-    What ``consume`` raises takes the record back with the rest, so that a retry, a half of a batch and a requeued
-    dead letter run. It covers neither a mail that is already sent, a file that is written, another database nor a
-    call to another service, which no rollback takes back; nor what runs in ``on_commit``, at most once after the
-    commit; nor an event published twice under two ids; nor an id that comes again more than 7 days after it was
-    recorded. The transaction is open as long as ``consume`` runs. On SQLite this locks the database: web requests
-    that write fail after 5 seconds, so do slow work in another worker. Not for async functions, as Django has no
-    async transactions; and requests are refused.
+    With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
+    is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
+    however often the event is delivered. An exception rolls the record back too, so retries, halves of a batch and
+    requeued dead letters do run. This does not cover emails, files, other databases or calls to other services;
+    ``on_commit`` callbacks, which run at most once; an event that is published under two ids; or an id that returns
+    after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web requests that
+    write fail after 5 seconds, so do slow work in another worker. Async functions cannot use ``once``, because Django
+    has no async transactions, and requests are refused.
 
     Raises DeclarationError.
     """
@@ -264,7 +259,8 @@ def _check_arguments(called: Any, *event: None) -> None:
 
 
 def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[Any]:
-    """The declared queue; a name alone declares it. Its payload type and the worker's must agree."""
+    """Returns the worker's queue, and declares it if only a new name is given. Raises DeclarationError if the payload
+    types of queue and worker differ."""
     wanted = _payload_type(target, kind)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if known is None or (isinstance(queue, str) and not known.place.stands_beside(here())):
@@ -282,7 +278,7 @@ def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[
 
 
 def _payload_type(target: Any, kind: WorkerKind) -> Any:
-    """What the worker's annotations say it consumes; Any where they say nothing."""
+    """Returns the payload type in the worker's annotations, or Any."""
     if kind in (WorkerKind.FUNCTION, WorkerKind.ASYNC):
         _check_arguments(target, None)
         first = next(iter(inspect.signature(target).parameters), "")

@@ -1,4 +1,4 @@
-"""Dead letters, and the functions that the application wants to be called with each new one."""
+"""Dead letters, and the decorator ``on_buried``."""
 
 import inspect
 from collections.abc import Callable
@@ -15,8 +15,8 @@ from postroom.wire.message import Headers, Message
 
 
 class Letter(Struct, frozen=True):
-    """Why and when an event was given up. Times are in seconds since the epoch. Unknown values are 0, None or empty,
-    because the broker and other programs can create dead letters too."""
+    """Why and when an event became a dead letter. Times are in seconds since the epoch. Unknown values are 0, None or
+    empty, because the broker and other programs can create dead letters too."""
 
     id: str
     died: float | None
@@ -29,7 +29,7 @@ class Letter(Struct, frozen=True):
 
 
 class DeadLetter(Letter, frozen=True):
-    """An event that was given up.
+    """An event that has failed for good.
 
     ``reason`` is a sentence. ``traceback`` is empty unless the worker raised an exception. ``attempts`` counts the
     attempts that failed, and ``crashes`` those that ended the worker's process. ``host`` is where the event was given

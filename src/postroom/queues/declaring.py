@@ -1,4 +1,4 @@
-"""Where something is declared, and what happens to a declaration that cannot work."""
+"""Records the source line of a declaration, and reports invalid declarations."""
 
 import os
 import sys
@@ -17,7 +17,7 @@ _DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.")
 
 
 class Place(Struct, frozen=True, eq=False):
-    """A line of the application. ``module``: the one that was being imported; None if it was run otherwise."""
+    """A source line of the application. ``module`` is None if the code was not run by an import."""
 
     file: str
     line: int
@@ -27,8 +27,9 @@ class Place(Struct, frozen=True, eq=False):
         return f"{self.file}:{self.line}"
 
     def stands_beside(self, later: "Place") -> bool:
-        """Whether the declaration here and a ``later`` one are two. False once the import here has failed, or if the
-        same line runs again: because its module is imported again, or also under another name, as a script may be."""
+        """Returns whether a ``later`` declaration of the same name conflicts with the one at this line. It does not
+        if this line's import has failed, or if the same line runs again because its module is imported a second
+        time."""
         if self.module is None:
             return True
         if sys.modules.get(self.module.__name__) is not self.module:
@@ -38,7 +39,7 @@ class Place(Struct, frozen=True, eq=False):
 
 
 def here() -> Place:
-    """The line that declares: the innermost one outside the modules that declare."""
+    """Returns the application's line that is making the current declaration."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARE):
         frame = frame.f_back
@@ -61,12 +62,12 @@ def expect(
 F = TypeVar("F", bound=Callable[..., Any])
 
 _options: dict[str, frozenset[str]] = {}
-"""By what declares: ``Queue`` and ``assign_queue``."""
+"""The options of each declaring function, such as ``Queue`` and ``assign_queue``, by its name."""
 
 
 def declares(what: str) -> Callable[[F], F]:
-    """Decorates what is called ``what`` in an application. If it is given an option of another one, its caller is
-    told where that belongs."""
+    """Decorates the declaring function whose public name is ``what``. If it is given an option that belongs to
+    another declaring function, the error names that function."""
 
     def decorate(declare: F) -> F:
         own = _options[what] = frozenset(signature(declare).parameters)

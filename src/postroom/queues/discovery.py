@@ -1,4 +1,4 @@
-"""Importing an application so that its declarations fill the registry."""
+"""Imports an application, so that its declarations fill the registry."""
 
 import importlib
 import importlib.util
@@ -11,10 +11,9 @@ from postroom.settings import DJANGO
 
 
 def load(app: str) -> ModuleType:
-    """Imports the module ``app`` and, where they exist, its ``queues`` and ``workers``, modules or packages. Returns
-    the module.
+    """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist.
 
-    An import error of the application's own passes through. Raises DeclarationError when there is no such module.
+    Raises DeclarationError if there is no such module. The application's own import errors pass through.
     """
     app = "postroom.django.project" if app == DJANGO else app
     try:
@@ -42,7 +41,7 @@ def load_configured() -> None:
 
 
 def load_submodule(package: str, name: str) -> None:
-    """Imports ``package.name`` if there is one; where it is a package, every module in it."""
+    """Imports ``package.name`` if it exists. If it is a package, also imports every module in it."""
     full = f"{package}.{name}"
     if importlib.util.find_spec(full) is None:
         return

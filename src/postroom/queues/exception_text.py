@@ -1,5 +1,5 @@
-"""What an exception says: its kind, text and traceback, cut to size. Reading it runs the application's code, which
-may raise as well."""
+"""Formats an exception's name, message and traceback, truncated to a limit. Reading an exception runs the
+application's code, which may raise as well."""
 
 import os
 import traceback as tracebacks
@@ -18,13 +18,13 @@ _AROUND_WORKERS: Final = tuple(
 
 
 def sentence(error: BaseException) -> str:
-    """Its name, with the module unless it is Python's or Postroom's own, and its text."""
+    """Returns the exception's name and its message, separated by a colon."""
     name, said = name_of(error), text(error)
     return _cut(f"{name}: {said}" if said else name, MOST_ERROR)
 
 
 def name_of(error: BaseException) -> str:
-    """As in ``sentence``."""
+    """Returns the name of the exception's class, with its module unless it is built in or Postroom's own."""
     kind = type(error)
     module = str(kind.__module__)
     known = module == "builtins" or module.startswith("postroom.")
@@ -32,7 +32,7 @@ def name_of(error: BaseException) -> str:
 
 
 def text(error: BaseException) -> str:
-    """What ``str`` says."""
+    """Returns the exception's message, or a placeholder if ``str`` raises."""
     try:
         return _cut(str(error), MOST_ERROR)
     except BaseException as broken:  # noqa: BLE001 - a __str__ of the user's may raise anything
@@ -40,12 +40,12 @@ def text(error: BaseException) -> str:
 
 
 def of_worker(error: BaseException) -> str:
-    """The traceback, without the frames that are around every worker."""
+    """Returns the traceback of a worker's exception, without Postroom's frames around the worker."""
     return _traceback(error, -50, lambda file: file.startswith(_AROUND_WORKERS))
 
 
 def of_start(error: BaseException) -> str:
-    """The traceback of an import or a start that failed, without the frames of Postroom and the import system."""
+    """Returns the traceback of a failed import or start, without the frames of Postroom and the import system."""
     return _traceback(error, None, lambda file: file.startswith(_OURS) or "importlib" in file)
 
 
@@ -67,5 +67,5 @@ def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str]
 
 
 def _cut(text: str, most: int) -> str:
-    """At most ``most`` characters, without the middle if necessary, and only what UTF-8 can encode."""
+    """Truncates a text in the middle, and escapes characters that UTF-8 cannot encode."""
     return without_middle(text, most).encode("utf-8", "backslashreplace").decode()

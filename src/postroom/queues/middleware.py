@@ -44,8 +44,8 @@ class ConsumeMiddleware(Extension):
         self._enter = contextmanager(function)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """If the function catches the exception of a synchronous worker, the attempt fails all the same. That of an
-        async worker is then ignored."""
+        """Runs the handler inside the generator function. If the function swallows an exception, the attempt of a
+        synchronous worker still fails, but that of an async worker succeeds."""
         enter = self._enter
 
         def surrounded(attempt: Attempt) -> Any:

@@ -1,4 +1,4 @@
-"""What tells two projects apart that use the same queues by mistake."""
+"""Identifies the application by its packages, to detect two projects that use the same queues by mistake."""
 
 import os
 import sys
@@ -14,11 +14,11 @@ _LIBRARY: Final = str(Path(os.__file__).parent)
 
 
 def packages() -> list[str]:
-    """The names of the application's top-level packages and modules, as far as this process has imported them: those
-    of its workers, and all that are not in an installed library.
+    """Returns the application's top-level packages and modules that this process has imported: those of its workers,
+    and all that are not installed libraries. Empty if there are too many to compare.
 
-    All processes of a project have some of them in common, on all machines and through deploys. Two projects usually
-    have none. Empty if there are too many to compare.
+    The processes of one project share some of these names, on all machines and across deploys. Two projects usually
+    share none.
     """
     workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}

@@ -1,4 +1,4 @@
-"""A queue's declaration: its name, what travels on it, and what happens to what fails."""
+"""``Queue``, which declares a queue's name, its payload type, its retries and its limits."""
 
 import re
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from .declaring import declares, expect, here, refuse
 P = TypeVar("P")
 
 STEPS_SUFFIX: Final = ".steps"
-"""The queue with the parallel steps of a flow is called as the flow's own, with this behind it."""
+"""Appended to the name of a flow's queue to name the queue of its parallel steps."""
 
 LONGEST_KEY: Final = 255
 """Bytes in UTF-8. A longer key is replaced by its hash."""
@@ -28,9 +28,9 @@ _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 class Throttle(Struct, frozen=True):
-    """How often the events of a queue run, on all machines. ``at_once``: how many at the same time; 0: any number.
-    ``interval``: seconds from one start to the next; 0: none. ``by_key``: this applies to the events of each key, not
-    to all. ``unique``: of the events of a key that wait, one runs."""
+    """A queue's limits across all machines. ``at_once`` is how many events may run at the same time, and ``interval``
+    is the seconds between two starts; 0 means no limit. With ``by_key``, the limits apply to each key separately.
+    With ``unique``, only one of a key's waiting events runs."""
 
     at_once: int = 0
     interval: float = 0.0
@@ -39,7 +39,7 @@ class Throttle(Struct, frozen=True):
 
 
 class _Options(TypedDict, Generic[P], total=False):
-    """Those of ``Queue``, for type checkers."""
+    """The options of ``Queue``, for type checkers."""
 
     max_attempts: int
     backoff: float
@@ -55,31 +55,29 @@ class _Options(TypedDict, Generic[P], total=False):
 
 
 class Queue(Generic[P]):
-    """A queue for payloads of one type. Declaring it registers it; nothing is opened.
+    """A queue for payloads of one type. Creating it registers it, and opens no connection.
 
-    ``name``: letters, digits, ``_``, ``.`` and ``-``, up to 100; not ending in ``.dead``, which is where dead
-    letters go. ``payload``: a dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other type of JSON;
-    left out, any JSON is taken (or, once a worker is assigned, what its annotation says).
+    - ``name``: up to 100 letters, digits, ``_``, ``.`` and ``-``. It must not end in ``.dead`` or ``.stream``.
+    - ``payload``: a dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is
+      the type in the worker's annotation, or else any JSON.
+    - ``max_attempts``: an event is buried after this many failed attempts, including crashes.
+    - ``backoff``: the longest delay of the first retry, in seconds. It doubles with each retry, up to an hour, and
+      has full jitter.
+    - ``max_crashes``: an event is buried after it has killed this many executors.
+    - ``max_bytes``: a larger payload is refused by a publish, and buried if another program has published it.
+    - ``version``, ``upgrade``: the parsed JSON of an event with an older version passes through ``upgrade(data,
+      version)`` before it is decoded. An event without a version has version 1.
+    - ``order_by``: a key. Events with the same key run one at a time, in the order of their publishing. A failed
+      event is retried in place for up to 10 minutes, while the later ones wait.
+    - ``limit``: how many events may run at the same time, on all machines together.
+    - ``rate``: how many events may start, evenly spread, as in ``"100/m"`` (s, m, h, d).
+    - ``limit_by``: a key, such as the customer, to which ``limit`` and ``rate`` apply separately. Without it, a queue
+      with limits is served by one consumer at a time.
+    - ``unique_by``: a key. Of the waiting events with the same key, only the latest runs. A running event does not
+      count as waiting. The key also applies to ``rate``, and to ``limit``, which is then 1 by default.
 
-    ``max_attempts``: after so many failed attempts, crashes included, an event is buried. ``backoff``: the first
-    retry comes after up to that many seconds, each further one after up to twice as many, an hour at most (full
-    jitter). ``max_crashes``: an event that has killed so many executors is buried. ``max_bytes``: larger payloads are
-    refused when published and buried when they come from elsewhere. ``version`` and ``upgrade``: events that
-    were published under an older version have their parsed JSON passed through ``upgrade(data, version)``
-    before it is decoded; an event without a version has version 1. ``order_by``: a field of the payload, or a
-    function of it, that gives each event its key, text or a whole number: events of one key are consumed in the
-    order in which they were published, one after the other; different keys side by side. One that fails is
-    retried in place, for 10 minutes at most, and its followers wait.
-
-    ``limit``: so many events run at the same time, on all machines together. ``rate``: so many start, evenly spread:
-    ``"100/m"`` (s, m, h, d). ``limit_by``: a field of the payload, or a function of it: then the two apply to each
-    customer, for example. Without it, one consumer at a time takes the queue's events.
-
-    ``unique_by``: a field of the payload, or a function of it: of the events with the same key that wait, only the
-    one that was published last runs. One that runs already does not count as waiting. The key also applies to
-    ``limit``, which is 1 by default, and ``rate``.
-
-    Raises DeclarationError.
+    Give a key as the name of a field of the payload, or as a function of the payload. Its value is a string or an
+    integer. Raises DeclarationError.
     """
 
     @overload
@@ -174,12 +172,12 @@ class Queue(Generic[P]):
 
     @property
     def unique(self) -> bool:
-        """Of its events with the same key that wait, one runs."""
+        """Whether the queue has ``unique_by``."""
         return self.throttle is not None and self.throttle.unique
 
     @property
     def has_keys(self) -> bool:
-        """Its events have keys, by which a broker may spread them."""
+        """Whether the queue's events have keys, by which a broker may shard them."""
         return self.order is not None or self.throttle is not None
 
     @property
@@ -192,7 +190,8 @@ class Queue(Generic[P]):
 
 
 def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, unique: bool) -> Throttle | None:
-    """What ``limit``, ``rate`` and ``unique_by`` of ``Queue`` mean; None without them. Raises DeclarationError."""
+    """Converts a queue's ``limit``, ``rate`` and ``unique_by``. Returns None without them. Raises
+    DeclarationError."""
     if limit is None and unique:
         limit = 1
     if limit is None and rate is None:
@@ -210,8 +209,8 @@ def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, 
 
 
 class PayloadKey:
-    """Finds the key of a payload. ``option``: what the key is for. ``by``: the name of a field of the payload, or a
-    function from payload to key."""
+    """Extracts a key from payloads. ``by`` is the name of a field, or a function of the payload. ``option`` names the
+    queue's option in error messages."""
 
     def __init__(self, queue: str, option: str, by: str | Callable[[Any], str | int], payload: Any) -> None:
         self._queue = queue
@@ -220,7 +219,7 @@ class PayloadKey:
         self.check(payload)
 
     def check(self, payload: Any) -> None:
-        """Raises DeclarationError where payloads of this type have no such field."""
+        """Raises DeclarationError if payloads of this type have no such field."""
         if not isinstance(self._by, str):
             if not callable(self._by):
                 raise DeclarationError(
@@ -230,7 +229,7 @@ class PayloadKey:
             return
         try:
             fields = list(get_type_hints(payload)) if isinstance(payload, type) else []
-        except NameError:  # an annotation that cannot be resolved here; its publishes will tell
+        except NameError:  # an annotation cannot be resolved here, so a wrong field is noticed at a publish
             return
         if fields and self._by not in fields:
             raise DeclarationError(
@@ -240,12 +239,12 @@ class PayloadKey:
 
     @property
     def name(self) -> str:
-        """Of the field or function."""
+        """The name of the field or function."""
         return self._by if isinstance(self._by, str) else getattr(self._by, "__qualname__", type(self._by).__name__)
 
     def key(self, payload: Any) -> str:
-        """The key of a decoded payload. Raises WrongPayload where it is neither text nor a whole number; what a
-        function raises passes through."""
+        """Returns the key of a decoded payload, hashed if it is too long. Raises WrongPayload unless it is a string
+        or an integer. Exceptions of the key function pass through."""
         if not isinstance(self._by, str):
             value: object = self._by(payload)
         elif isinstance(payload, dict):

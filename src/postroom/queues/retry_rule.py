@@ -10,9 +10,9 @@ from .declaring import expect
 
 
 class RetryRule(Struct, frozen=True):
-    """For ``assign_queue(…, retry_rules={TheException: RetryRule(…)})``. ``max_attempts`` and ``backoff`` are as for
-    ``Queue``; None: as the queue has it. With ``max_attempts=1`` the event is never retried. With ``drop=True`` it is
-    acknowledged and logged, as after ``Drop``."""
+    """Overrides a queue's retries for one exception: ``assign_queue(…, retry_rules={TheError: RetryRule(…)})``.
+    ``max_attempts`` and ``backoff`` default to those of the ``Queue``. With ``max_attempts=1`` the event is never
+    retried. With ``drop=True`` it is acknowledged and logged, as after ``Drop``."""
 
     max_attempts: int | None = None
     backoff: float | None = None
@@ -44,7 +44,7 @@ def check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None:
 
 
 def rule_for(error: BaseException, rules: Mapping[type[Exception], RetryRule]) -> RetryRule:
-    """The rule for this exception: that of its own class, or of the nearest base class that has one."""
+    """Returns the rule for the exception's class or its nearest base class, or else an empty rule."""
     return next((rules[kind] for kind in type(error).__mro__ if kind in rules), _NONE)
 
 

@@ -13,7 +13,7 @@ from postroom.errors import DeclarationError
 Missed = Literal["latest", "all", "none"]
 
 MOST_MISSED: Final = 1000
-"""With ``missed="all"`` the latest so many events are made up for."""
+"""How many of the latest missed events are published with ``missed="all"``."""
 LATE: Final = 10.0
 """Seconds after which an event that was not published counts as missed."""
 
@@ -44,8 +44,8 @@ class Schedule(Struct, frozen=True):
         return f"every {self.seconds / _SECONDS[unit]:g}{unit}"
 
     def after(self, moment: datetime) -> datetime:
-        """The first time after ``moment``. Where clocks change, a time that does not exist comes right after the gap,
-        and one that exists twice comes once, as in Debian's cron. Raises StopIteration if there is none."""
+        """Returns the first scheduled time after ``moment``, or raises StopIteration. When clocks change, a skipped
+        time is due right after the gap, and a repeated time is due once, as in Debian's cron."""
         if not self.cron:
             step = timedelta(seconds=self.seconds)
             return _EPOCH + ((moment - _EPOCH) // step + 1) * step
@@ -56,11 +56,11 @@ class Schedule(Struct, frozen=True):
         return next(time for time in times if time > moment)
 
     def due(self, since: datetime, now: datetime) -> list[datetime]:
-        """The times after ``since``, up to ``now``, for which an event is to be published now. ``missed`` says what
-        becomes of those that are late."""
+        """Returns the times after ``since``, up to ``now``, for which to publish an event. ``missed`` decides which
+        of the overdue times are included."""
         wanted = MOST_MISSED if self.missed == "all" else 1
         window = timedelta(minutes=1)
-        while True:  # from the latest minute backwards: nobody needs the million seconds before it
+        while True:  # in growing windows back from now, to avoid listing every time of a long outage
             start = max(since, now - window)
             times = list(takewhile(lambda time: time <= now, self._times(start)))
             if len(times) >= wanted or start == since:
@@ -78,13 +78,13 @@ class Schedule(Struct, frozen=True):
 
 
 def cron(expression: str, timezone: "str | tzinfo" = "UTC") -> Schedule:
-    """A schedule for ``assign_queue(…, every=…)``. ``expression``: minute, hour, day of the month, month and weekday,
-    as in a crontab: ``"0 7 * * mon"``. ``timezone``: a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``."""
+    """Returns a schedule for ``assign_queue(…, every=…)``. ``expression`` has minute, hour, day of the month, month
+    and weekday, as in ``"0 7 * * mon"``. ``timezone`` is a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``."""
     return Schedule(cron=expression, timezone=str(timezone))
 
 
 def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
-    """What ``every`` and ``missed`` of ``assign_queue`` mean. Raises DeclarationError."""
+    """Converts the options ``every`` and ``missed`` of ``assign_queue`` to a schedule. Raises DeclarationError."""
     if missed not in ("latest", "all", "none"):
         raise DeclarationError(f'missed={missed!r}: give "latest", "all" or "none"')
     if isinstance(every, Schedule):
@@ -116,7 +116,7 @@ def check_timezone(name: str) -> None:
 
 
 def _zone(name: str) -> tzinfo:
-    """Not every system has files of time zones, and UTC needs none."""
+    """Returns the time zone of this name. UTC works even on a system without time zone files."""
     if name == "UTC":
         return UTC
     from zoneinfo import ZoneInfo

@@ -1,16 +1,16 @@
-"""What a worker can raise to say what happens to an event."""
+"""The exceptions by which a worker decides what happens to its event, and those that interrupt a worker."""
 
 
 class Signal(Exception):
-    """The base class of the four. ``reason`` is for people."""
+    """The base class of the exceptions that a worker raises on purpose. ``reason`` is a text for people."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
 
 
 class Retry(Signal):
-    """Try again ``after`` so many seconds. This does not count as an attempt, unless ``max_attempts`` is given: then
-    it is a failed one, and the event is given up after so many."""
+    """Retries the event ``after`` this many seconds. It counts as a failed attempt only if ``max_attempts`` is given,
+    and then the event is buried after that many."""
 
     max_attempts: int | None = None  # here too, because a subclass may set only ``after``
 
@@ -25,30 +25,26 @@ class Retry(Signal):
 
 
 class Bury(Signal):
-    """Move it to the dead letters now, as no retry can help. ``reason`` is kept with it."""
+    """Makes the event a dead letter at once, because no retry can help. ``reason`` is stored with it."""
 
 
 class Drop(Signal):
-    """Forget it: it is acknowledged, and ``reason`` is logged."""
+    """Discards the event: it is acknowledged, and ``reason`` is logged."""
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason or "the worker dropped it")
 
 
 class NeedsNewerCode(Signal):
-    """This code does not know the work yet, as during a deploy. It was not begun, so this is no attempt: the event
-    waits for a worker with newer code, for a day at most. ``reason`` says what is unknown."""
+    """Postpones an event that this version of the code cannot handle, as during a deploy. No attempt is counted, and
+    the event waits up to a day for a worker with newer code. ``reason`` says what is unknown."""
 
 
 class TimeLimitReached(BaseException):
-    """Raised inside ``consume`` when its ``timeout`` is over, and counted as a failed attempt.
-
-    No ``Exception``, so that a worker's ``except Exception`` does not swallow it.
-    """
+    """Raised inside ``consume`` when its ``timeout`` is over, and counted as a failed attempt. It is not an
+    ``Exception``, so that a worker's ``except Exception`` does not swallow it."""
 
 
 class EventCancelled(BaseException):
-    """Raised inside ``consume`` when somebody cancels its event. It is not tried again.
-
-    No ``Exception``, so that a worker's ``except Exception`` does not swallow it.
-    """
+    """Raised inside ``consume`` when its event is cancelled. The event is not retried. It is not an ``Exception``, so
+    that a worker's ``except Exception`` does not swallow it."""

@@ -1,4 +1,4 @@
-"""What a worker is: one event at a time, or a batch. Subclass, or assign a plain or async function."""
+"""The base classes of workers. A plain or async function can be a worker too."""
 
 from abc import ABC, abstractmethod
 from typing import Generic, TypeVar
@@ -10,11 +10,11 @@ class _Worker(ABC, Generic[P]):
     """One instance is made per executor."""
 
     def start(self) -> None:
-        """Opens what the worker needs again and again, such as a connection. Runs once, before the first event."""
+        """Opens resources that all events use, such as a connection. Runs once, before the first event."""
         return
 
     def stop(self) -> None:
-        """Closes it. Called when the executor stops normally, not when it is killed."""
+        """Closes the worker's resources. Called when the executor stops normally, but not when it is killed."""
         return
 
 
@@ -23,9 +23,8 @@ class Worker(_Worker[P]):
 
     @abstractmethod
     def consume(self, event: P) -> object:
-        """Does the work. Returning acknowledges the event; any exception is a failed attempt, except
-        ``Retry``, ``Bury`` and ``Drop``, which say what happens next. A request gets what is returned, or the
-        exception, as its reply."""
+        """Handles one event. Returning acknowledges it. An exception is a failed attempt, except ``Retry``, ``Bury``
+        and ``Drop``, which decide what happens next. For a request, the result or the exception is the reply."""
 
 
 class BatchWorker(_Worker[P]):
@@ -33,6 +32,5 @@ class BatchWorker(_Worker[P]):
 
     @abstractmethod
     def consume_batch(self, events: list[P]) -> None:
-        """Does the work for all of them. Returning acknowledges all. After an exception the
-        batch is halved and run again, until the bad events stand alone. So use a transaction, which the exception
-        rolls back, or make this idempotent."""
+        """Handles a batch of events. Returning acknowledges all of them. After an exception the batch is split in
+        half and run again, until the failing events are isolated. So use a transaction, or make this idempotent."""

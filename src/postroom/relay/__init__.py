@@ -1,1 +1,1 @@
-"""From the outbox to the broker."""
+"""Relays events from the outbox to the broker."""

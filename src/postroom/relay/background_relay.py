@@ -1,5 +1,5 @@
-"""The threads that publish from outboxes: what this process has committed, so that no request waits for the broker,
-or what the relay has found."""
+"""Publishes from outboxes on background threads, so that no web request waits for the broker. ``postroom relay`` uses
+the same threads."""
 
 import logging
 import math
@@ -28,21 +28,20 @@ STUCK = 0.25
 THREADS = 2
 
 AT_EXIT = 2.0
-"""Seconds that the process waits for it at its end. The relay publishes the rest."""
+"""Seconds that an exiting process waits for these threads. ``postroom relay`` publishes the rest."""
 
 FORK = 5.0
 """Seconds that a fork waits until these threads pause."""
 
 
 class BackgroundRelay:
-    """``put`` starts its thread, which ends with the process. ``open``: returns a new connection to the outbox of
-    this name. ``wait``: whether to wait for another process that is publishing the same queue, so that nothing that
-    was put is left.
+    """Drains the queues that are passed to ``put``. ``open`` returns a new connection to the outbox of a name. With
+    ``wait``, it waits for another process that is draining the same queue, so that no row is left behind.
 
-    A queue can be stuck: its broker does not confirm, its lock is held, or its database hangs. It keeps that thread
-    busy, and a second thread publishes the other queues. Only one of the two tries queues that have failed.
+    A queue is stuck if its broker does not confirm, its lock is held, or its database hangs. A second thread then
+    drains the other queues. Only one of the two threads retries queues that have failed.
 
-    The methods without an underscore take no lock: a signal handler that raises, or commits, may interrupt them.
+    The public methods take no lock, because a signal handler that raises or commits may interrupt them.
     """
 
     def __init__(self, open: Callable[[str], Database], wait: bool = True) -> None:
@@ -50,26 +49,26 @@ class BackgroundRelay:
         self._wait_for_others = wait
         self._thread = ServiceThread("postroom-outbox", self._do, lambda: None)
         self._committed: deque[Place] = deque()  # and not yet in ``_dirty``
-        self._awaited: list[tuple[Callable[[], bool], Gate, float]] = []  # what, and where somebody waits until when
+        self._awaited: list[tuple[Callable[[], bool], Gate, float]] = []  # condition, gate, deadline
         self._changed = threading.Condition(new_lock())  # guards all that follows
-        self._dirty: dict[Place, tuple[int, int]] = {}  # to be drained: the first and the last unsent put
-        self._in_hand: dict[Place, float] = {}  # and since when
+        self._dirty: dict[Place, tuple[int, int]] = {}  # to be drained, with the first and last pending put
+        self._in_hand: dict[Place, float] = {}  # being drained, with the start time
         self._puts = 0
         self._threads = 0
-        self._pauses: list[float] = []  # and when each ends, if nobody ends it earlier
+        self._pauses: list[float] = []  # the deadline of each pause
         self._attempts = Attempts()
 
     def put(self, name: str, queue: str) -> None:
-        """Rows of ``queue`` have been committed to the outbox ``name``."""
+        """Schedules a drain of ``queue``, after rows for it were committed to the outbox ``name``."""
         self._committed.append((name, queue))
         self._thread.put(self._take_committed)
 
     def used(self) -> bool:
-        """Whether anything has ever been put."""
+        """Returns whether ``put`` has ever been called."""
         return self._puts > 0 or bool(self._committed)
 
     def settle(self, queue: str, seconds: float) -> bool:
-        """Returns True when everything that was put for ``queue`` is published, and False after so many seconds."""
+        """Waits until the rows that were put for ``queue`` so far are published. Returns False after ``seconds``."""
         if not self._dirty and not self._committed:
             return True
 
@@ -80,16 +79,17 @@ class BackgroundRelay:
         return self._wait(through, seconds)
 
     def finish(self, seconds: float) -> None:
-        """Waits until all is published, so many seconds at most."""
+        """Waits up to ``seconds`` until all rows are published."""
         if self._dirty or self._committed:
             self._wait(lambda: lambda: not self._dirty or not self._threads, seconds)
 
     def pause(self, seconds: float, longest: float = math.inf) -> None:
-        """Ends all threads after the window that they are publishing. Waits for that so many seconds at most. New
-        ones start after ``go_on``, or when ``longest`` is over.
+        """Stops the threads after their current window, and waits up to ``seconds`` for that. New threads start after
+        ``go_on``, or after ``longest`` seconds.
 
-        SQLite must not be in use by any thread at a fork: the child would inherit a mutex that nobody releases, and
-        the parent's locks, which it would believe to be its own."""
+        No thread may be using SQLite at a fork: the child would inherit a mutex that is never released, and would
+        mistake the parent's locks for its own.
+        """
 
         def ended() -> Callable[[], bool]:
             self._pauses.append(time.monotonic() + longest)
@@ -102,16 +102,16 @@ class BackgroundRelay:
         self._thread.put(self._end_pause)
 
     def _wait(self, begin: Callable[[], Callable[[], bool]], seconds: float) -> bool:
-        """Waits for what ``begin`` returns to be true. False if it is not in time."""
+        """Calls ``begin`` under the lock, and waits until the condition that it returns holds. False on a timeout."""
         reached, until = gate(), time.monotonic() + seconds
         self._thread.put(lambda: self._awaited.append((begin(), reached, until)))
         while not reached.wait(min(STUCK, until - time.monotonic())):
             if time.monotonic() >= until:
                 return False
-            self._thread.put(self._start_threads)  # again and again: a thread may have got stuck only now
+            self._thread.put(self._start_threads)  # repeatedly, because a thread may get stuck at any time
         return True
 
-    # On threads of ours, with the lock
+    # The methods below run on the relay's own threads, and use the lock.
 
     def _do(self, wishes: list[Callable[[], None]]) -> None:
         with self._changed:
@@ -120,7 +120,7 @@ class BackgroundRelay:
             self._notify()
 
     def _notify(self) -> None:
-        """Wakes all that wait for a change."""
+        """Wakes the draining threads, and the callers of ``_wait`` whose condition holds."""
         self._changed.notify_all()
         for each in list(self._awaited):
             is_true, reached, until = each
@@ -144,7 +144,7 @@ class BackgroundRelay:
         self._start_threads()
 
     def _start_threads(self) -> None:
-        """Starts a thread if something waits, and there is none or the one there is stuck."""
+        """Starts a thread if a queue needs draining, and no thread runs or the running one is stuck."""
         now = time.monotonic()
         self._pauses = [end for end in self._pauses if end > now]
         all_busy = self._threads == len(self._in_hand) < THREADS
@@ -177,15 +177,15 @@ class BackgroundRelay:
                 self._notify()
 
     def _next(self, databases: dict[str, Database]) -> tuple[Place, int] | None:
-        """Waits for something to do. Returns the place, and the last put whose rows are sure to be seen; None if this
-        thread is to end, with its connections closed."""
+        """Waits for a queue to drain. Returns it with the number of its latest put, whose rows the drain will see.
+        Returns None, after closing the connections, if this thread is to end."""
         with self._changed:
             while not self._pauses:
                 waits = {place: self._attempts.wait(place) for place in self._dirty if self._may_be_taken(place)}
                 place = min(waits, key=waits.__getitem__, default=None)
                 if place is not None and waits[place] == 0:
-                    # It goes to the end, so that the others come first next time. It is never missing: ``settle``
-                    # looks here.
+                    # Move the queue to the end, for fairness. The dict is replaced in one step, because ``settle``
+                    # reads it without the lock.
                     puts = self._dirty[place]
                     others = {other: numbers for other, numbers in self._dirty.items() if other != place}
                     self._dirty = others | {place: puts}
@@ -194,7 +194,7 @@ class BackgroundRelay:
                 pause = IDLE if place is None or waits[place] > IDLE else waits[place]
                 if not self._changed.wait(pause) and pause == IDLE:
                     _close(databases)
-                    # Asked again, because something may have come since the time is over.
+                    # A queue may have been put since the wait timed out.
                     if not any(map(self._may_be_taken, self._dirty)):
                         break
             _close(databases)
@@ -203,7 +203,7 @@ class BackgroundRelay:
             return None
 
     def _publish(self, place: Place, databases: dict[str, Database]) -> bool:
-        """One window of rows. Returns whether there is more to do."""
+        """Publishes one window of a queue's rows. Returns whether the queue needs another drain."""
         name, queue = place
         try:
             if name not in databases:
@@ -239,11 +239,11 @@ def _open_in_application(name: str) -> Database:
 
 
 of_process = BackgroundRelay(_open_in_application)
-"""For what this process commits."""
+"""The relay for the transactions of this process."""
 
 
 def _after_fork_in_child() -> None:
-    # What the parent has committed is the parent's to publish, and so are its connections.
+    # The parent keeps its connections, and publishes what it has committed.
     global of_process
     of_process = BackgroundRelay(_open_in_application)
 
@@ -258,7 +258,7 @@ def _after_fork_in_parent() -> None:
         of_process.go_on()
 
 
-# From the import on: a process may fork right after its first commit, while the thread for it still starts.
+# Registered at import, because a process may fork right after its first commit, while the thread is starting.
 fork_hooks.stopping.append(_before_fork)
 os.register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
 exit_hooks.publishing.append(lambda: of_process.finish(AT_EXIT))

@@ -1,4 +1,4 @@
-"""Publishes one queue of one outbox in order, while holding its lock; and when to try again after a failure."""
+"""Drains one queue of an outbox in order while holding its lock, and tracks the backoff after failures."""
 
 import logging
 import random
@@ -17,21 +17,20 @@ from postroom.runtime.runtime import broker, publish_timeout
 log = logging.getLogger("postroom")
 
 SILENCE = 60.0
-"""Seconds beyond those of a publish after which a process that holds a queue's lock counts as dead."""
+"""Seconds, beyond the timeout of publishing, after which the holder of a queue's lock counts as dead."""
 
 MOST_UNDELETED = 10 * PUBLISH_WINDOW
 
 Mark = tuple[str, int, str]
-"""A row: its outbox, its number, its event."""
+"""Identifies a row by its outbox, its number and its event's id."""
 
 
 def drain(database: Database, queue: str, wait: bool) -> bool | None:
-    """Publishes the oldest rows of a queue, up to a thousand, and deletes them. Returns whether more are likely to
-    wait; None if another process has the queue's lock and this is not to ``wait`` for it.
+    """Publishes up to 1,000 of a queue's oldest rows, and deletes them. Returns whether more are likely to wait, or
+    None if another process has the queue's lock and ``wait`` is not set.
 
-    Raises BrokerError, mostly a PublishError, and OutboxError. Whatever happens, what is deleted has been confirmed
-    by the broker. A crash in between, or a publish whose outcome is not known, sends an event twice, with the same
-    id.
+    Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
+    publish with an unknown outcome, can send an event twice, with the same id.
     """
     with database.locked(queue, wait, 2 * publish_timeout() + SILENCE) as mine:
         if not mine:
@@ -48,17 +47,16 @@ def drain(database: Database, queue: str, wait: bool) -> bool | None:
 
 
 def publish_rows(database: Database, rows: list[Row]) -> tuple[int, BrokerError | None]:
-    """Publishes rows and deletes those that the broker has confirmed. Returns how many, and what went wrong.
-    Rows that are due in the same tenth of a second are published together, with one delay that ends with it; the
-    others one after the other, until the time of one publish is over. Rows that cancel an event do so in their
-    turn."""
+    """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
+    Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
+    are published together. A row that cancels an event is carried out in its turn."""
     until = monotonic() + publish_timeout()
     confirmed = [row for row in rows if _mark(database, row) in _undeleted] if _undeleted else []
     left = [row for row in rows if _mark(database, row) not in _undeleted] if _undeleted else rows
     failed: BrokerError | None = None
     for (queue, due, cancel), group in groupby(left, key=lambda row: (row.queue, _due(row), row.meta.cancel)):
         part = list(group)
-        # No longer than was asked for, also if this machine's clock is behind the publisher's, or was set back.
+        # The delay never exceeds the requested one, even if this machine's clock is behind the publisher's.
         delay = max(0.0, due - max(time(), part[0].message.published)) if due else 0.0
         try:
             if cancel:
@@ -68,7 +66,7 @@ def publish_rows(database: Database, rows: list[Row]) -> tuple[int, BrokerError 
         except PublishError as error:
             failed = error
             part = [row for row in part if row.message.id not in error.unpublished]
-        except BrokerError as error:  # no harm if some are cancelled again
+        except BrokerError as error:  # repeating a cancellation is harmless
             failed = error
             part = []
         confirmed += part
@@ -82,12 +80,13 @@ def _cancel(rows: list[Row]) -> None:
     for row in rows:
         try:
             broker().cancel(row.queue, row.message.id, row.meta.running)
-        except Unsupported as error:  # and never will: the events behind it must not wait
+        except Unsupported as error:  # a retry cannot help, and would block the later rows
             log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
 
 
 def _due(row: Row) -> float:
-    """When, in seconds since the epoch, rounded up to a tenth; 0 if it is due already."""
+    """Returns when the row is due, in seconds since the epoch and rounded up to a tenth, or 0 if it is due
+    already."""
     return ceil(row.meta.due * 10) / 10 if row.meta.due > max(time(), row.message.published) else 0.0
 
 
@@ -113,36 +112,36 @@ _undeleted: set[Mark] = set()
 
 
 Place = tuple[str, str]
-"""An outbox and a queue in it; no queue: the outbox as a whole."""
+"""The names of an outbox and of a queue in it. An empty queue name stands for the whole outbox."""
 
 
 class Attempts:
-    """The failures in a row of each place. Only one thread at a time may ask about the same place."""
+    """Counts the consecutive failures of each queue, for backoff. Two threads must not use the same queue at once."""
 
     def __init__(self) -> None:
-        self._failed: dict[Place, tuple[int, float]] = {}  # how often, and until when it is left alone
+        self._failed: dict[Place, tuple[int, float]] = {}  # the count, and the end of the backoff
 
     def wait(self, place: Place) -> float:
-        """Seconds until it may be tried; 0: now."""
+        """Returns the seconds of backoff that remain for the queue."""
         _, until = self._failed.get(place, (0, 0.0))
         return max(0.0, until - monotonic())
 
     def failing(self, place: Place) -> bool:
-        """Whether the last attempt has failed."""
+        """Returns whether the queue's last drain has failed."""
         return place in self._failed
 
     def failed(self, place: Place, error: PostroomError) -> None:
-        """Logs that once, until it succeeds."""
+        """Counts a failure and starts the backoff. Only the first of consecutive failures is logged."""
         failures = self._failed.get(place, (0, 0.0))[0] + 1
         self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
         if failures == 1:
             log.warning("what is committed in %s for %s waits: %s", place[0], place[1] or "any queue", error)
 
     def succeeded(self, place: Place) -> None:
-        """What failed before is over."""
+        """Resets the queue's failures, and logs its recovery if it had any."""
         if self.forget(place):
             log.info("what is committed in %s for %s is published again", place[0], place[1] or "any queue")
 
     def forget(self, place: Place) -> bool:
-        """There is nothing left to try. Returns whether it has failed."""
+        """Resets the queue's failures. Returns whether it had any."""
         return self._failed.pop(place, None) is not None

@@ -1,4 +1,4 @@
-"""The relay: publishes what waits in the outboxes, from all processes, for as long as it runs."""
+"""``postroom relay``, which publishes the rows that other processes have left in the outboxes."""
 
 import logging
 import os
@@ -21,20 +21,22 @@ from .sources import Source
 log = logging.getLogger("postroom")
 
 POLL = 0.5
-"""Seconds between two looks. Each process publishes what it commits. The relay is for what it left behind."""
+"""Seconds between two polls of an outbox. This can be slow, because each process publishes its own commits."""
 
 REPLICA = 60.0
-"""Seconds after which a read-only database is looked at again: a replica may become the primary."""
+"""Seconds after which a read-only database is checked again, because a replica may become the primary."""
 
 AT_END = 6.0
 """Seconds that the relay waits for its threads when it is told to stop. Another relay publishes the rest."""
 
 
 def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
-    """Relays for these databases until told to stop. Several relays may run: a queue is published by one at a time.
+    """Relays from these databases until it is told to stop. Several relays may run, but only one drains a queue at a
+    time.
 
-    Each database has threads of its own, so one that is away or hangs delays no other. All threads call ``stopped``,
-    which waits so many seconds at most and returns whether to end. Raises here what a thread raises by mistake."""
+    Each database has its own threads, so an unavailable one delays no other. All threads call ``stopped``, which
+    waits up to the given seconds and returns whether to stop. An unexpected exception in a thread is raised here.
+    """
     # Two containers can have the same host name and process id.
     name = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
     watches = {}
@@ -52,7 +54,7 @@ def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
 
 
 def _watch(source: Source, name: str, stopped: Callable[[float], bool]) -> None:
-    """Looks into one database again and again, and has a background relay publish what waits there."""
+    """Polls one outbox, records the relay's heartbeat there, and has a background relay drain its queues."""
     place = source.name, ""
     attempts = Attempts()
     publisher = BackgroundRelay(lambda _: source.open(), wait=False)

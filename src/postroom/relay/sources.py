@@ -1,4 +1,4 @@
-"""Which databases of this application have an outbox, and how they are opened."""
+"""Finds the application's databases that have an outbox, and opens them."""
 
 import importlib
 from collections.abc import Callable
@@ -14,9 +14,9 @@ from postroom.runtime.runtime import current, settings
 
 
 class Source(Struct, frozen=True):
-    """A database with an outbox. ``open`` returns a new connection, which only the calling thread uses, or raises
-    OutboxError. ``used``: False if the broker is in this database too: its outbox may only have old events.
-    ``make``: the command that makes its tables."""
+    """A database with an outbox. ``open`` returns a new connection for the calling thread, or raises OutboxError.
+    ``used`` is False if the database is the broker too, so that its outbox can have only old rows. ``make`` is the
+    command that creates its tables."""
 
     name: str
     open: Callable[[], Database]
@@ -25,7 +25,7 @@ class Source(Struct, frozen=True):
 
 
 def sources() -> list[Source]:
-    """All of them: those of the framework, and that of the setting ``outbox``. Raises SettingsError."""
+    """Returns the framework's outboxes, and that of the setting ``outbox``. Raises SettingsError."""
     wanted = settings().outbox
     database = current().database
     of_framework = [] if database is None else database.outboxes()
@@ -63,7 +63,7 @@ def _of_setting(wanted: str) -> Source:
 
 
 def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
-    """Returns a function that undoes it."""
+    """Switches the connection to autocommit, and returns a function that restores it."""
     if dialect.vendor == "sqlite":
         # A pool for a database in memory has only one connection. With autocommit=False there always is a
         # transaction.
@@ -75,7 +75,7 @@ def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
         before = connection.get_autocommit()
         connection.autocommit(True)
         return lambda: connection.autocommit(before)
-    # psycopg's prepared statements: a pooler may put transactions on different connections.
+    # Prepared statements are turned off, because a pooler may run each transaction on another connection.
     return set_for_now(connection, {"prepare_threshold": None, "autocommit": True})
 
 

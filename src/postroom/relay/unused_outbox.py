@@ -15,11 +15,10 @@ from .background_relay import BackgroundRelay
 from .sources import Source, sources
 
 LOOK = 10.0
-"""Seconds between two looks into such an outbox."""
 
 
 def publish_unused() -> None:
-    """Starts a thread that publishes what waits there, for as long as this process runs."""
+    """Starts a thread that drains such outboxes for as long as this process runs."""
     threading.Thread(target=_watch, name="postroom-unused-outbox", daemon=True).start()
 
 
@@ -35,7 +34,7 @@ def _watch() -> None:
 
 
 def _look(source: Source, relay: BackgroundRelay) -> bool:
-    """Has the relay publish what waits. Returns False if the broker is in another database."""
+    """Passes the outbox's queues to the relay. Returns False if the broker is in another database."""
     # The consumer already reports what is wrong with the broker's database.
     with suppress(PostroomError), closing(source.open()) as database:
         if source.used:

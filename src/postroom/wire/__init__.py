@@ -1,1 +1,1 @@
-"""What travels: an event's bytes and metadata, and the codec between them and typed payloads."""
+"""The wire format: an event's body and headers, and the codec for typed payloads."""

@@ -1,4 +1,4 @@
-"""Between a typed payload and the JSON bytes of a message's body. Both ways are checked against the type."""
+"""Converts between typed payloads and JSON, and validates both directions against the type."""
 
 import datetime
 import math
@@ -18,12 +18,12 @@ PYDANTIC_INSIDE: Final = (
 
 
 DEEPEST: Final = 20
-"""Steps into a payload that an error names. It may contain itself."""
+"""How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
 
 
 def _plain(value: Any) -> Any:
-    """An object of a subclass, such as Django's SafeString or numpy's float64, as its base class: msgspec refuses
-    subclasses."""
+    """Converts an instance of a subclass, such as Django's SafeString or numpy's float64, to a type that msgspec
+    accepts."""
     if isinstance(value, str):
         return str.encode(value).decode()
     if isinstance(value, int):
@@ -36,14 +36,14 @@ def _plain(value: Any) -> Any:
 
 
 class _NotJson(TypeError):
-    """Nothing in JSON is like this object."""
+    """The object has no JSON representation."""
 
 
 _encode = msgspec.json.Encoder(enc_hook=_plain).encode
 
 
 class BadBody(Exception):
-    """A body that is not JSON or not of the payload's shape; the message is the reason."""
+    """A body is not JSON, or does not match the payload's type. The message says why."""
 
 
 class Codec(Generic[P]):
@@ -74,10 +74,8 @@ class Codec(Generic[P]):
             ) from error
 
     def encode(self, queue: str, payload: Any) -> bytes:
-        """The payload as JSON. A mapping is accepted for any type that has fields.
-
-        Raises WrongPayload, naming ``queue``, unless ``decode`` would take the result.
-        """
+        """Returns the payload as JSON. A mapping is accepted for any type that has fields. Raises WrongPayload,
+        naming ``queue``, unless ``decode`` would accept the result."""
         try:
             if self._pydantic and isinstance(payload, self.type):
                 body = self._dump(payload)
@@ -96,7 +94,7 @@ class Codec(Generic[P]):
         return body
 
     def decode(self, body: bytes) -> P:
-        """The payload. Unknown fields are ignored, missing ones take their defaults. Raises BadBody."""
+        """Returns the payload. Unknown fields are ignored, and missing ones get their defaults. Raises BadBody."""
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate_json(body, **self._names))
@@ -105,7 +103,7 @@ class Codec(Generic[P]):
             raise BadBody(str(error)) from error
 
     def convert(self, data: Any) -> P:
-        """The payload from parsed JSON, as an ``upgrade`` returns it. Raises BadBody."""
+        """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises BadBody."""
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate(data, **self._names))
@@ -114,7 +112,7 @@ class Codec(Generic[P]):
             raise BadBody(str(error)) from error
 
     def _dump(self, payload: Any) -> bytes:
-        """The JSON of a pydantic model. Raises BadBody if ``decode`` would refuse it."""
+        """Returns the JSON of a pydantic model. Raises BadBody if ``decode`` would refuse it."""
         first: bytes | None = None
         # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
         # aliases, for pydantic before 2.11.
@@ -133,7 +131,7 @@ class Codec(Generic[P]):
 
 
 def _refuse_unknown(type: Any) -> None:
-    """msgspec takes any class, for a hook to make. There is none, so not one body would be a payload."""
+    """Raises DeclarationError for a class that msgspec accepts as a type, but could decode only with a hook."""
 
     def hook(kind: Any, value: Any) -> Any:
         raise DeclarationError(f"{name_of(kind)} cannot be a payload type: use its id, or make it a dataclass")
@@ -145,7 +143,7 @@ def _refuse_unknown(type: Any) -> None:
 
 
 def _where(payload: Any, error: Exception) -> str:
-    """What in the payload cannot be JSON, and what to send in its place."""
+    """Returns a sentence that names the part of the payload that cannot be JSON, and says what to send instead."""
     place, part = "payload", payload
     for _ in range(DEEPEST):
         found = next(((step, each) for step, each in _parts(part) if _refused(each)), None)
@@ -181,14 +179,14 @@ def _refused(value: Any) -> Exception | None:
 
 
 def is_pydantic(type: Any) -> bool:
-    """Whether it is a pydantic model."""
-    # Never imported for this: if no module did, no type of its can be here.
+    """Returns whether the type is a pydantic model."""
+    # If pydantic is not imported, the type cannot be one of its models.
     pydantic = sys.modules.get("pydantic")
     return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
 
 
 def has_nan(value: Any) -> bool:
-    """Whether a number is in it that JSON cannot carry."""
+    """Returns whether the value contains NaN or infinity, which JSON cannot represent."""
     if isinstance(value, float):
         return not math.isfinite(value)
     if isinstance(value, dict):
@@ -208,4 +206,4 @@ def name_of(type: Any) -> str:
 
 
 parse = Codec[Any](Any).decode
-"""The body as plain JSON values. Raises BadBody."""
+"""Parses a body into plain JSON values. Raises BadBody."""

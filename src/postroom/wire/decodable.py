@@ -1,4 +1,4 @@
-"""Finds payload types that no JSON can become. They pass the declaration, and every event would fail."""
+"""Detects payload types that no JSON can be decoded into. Their declaration succeeds, but every event would fail."""
 
 import inspect
 import sys
@@ -24,10 +24,10 @@ _NO_KEYS = (
 
 
 def trouble(type: Any) -> str:
-    """Which part of the type no JSON can become, as a sentence; empty if nothing is known to be wrong.
+    """Returns a sentence that names the part of a payload type that cannot be decoded from JSON, or an empty string.
 
-    ``type`` is one that ``Codec`` takes. It does not try sample values, because a
-    validator may refuse them for good reason."""
+    It inspects the type instead of trying sample values, which a validator might rightly refuse.
+    """
     if is_pydantic(type):
         return _of_pydantic(type)
     where = name_of(type) if inspect.isclass(type) else "the payload"
@@ -52,7 +52,7 @@ def _of_kind(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
 
 
 def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
-    """The types in this one, and where they are."""
+    """Yields the types that are nested in this one, each with its path."""
     yield from ((where, each) for each in getattr(kind, "types", ()))
     inside = [getattr(kind, "value_type", None), getattr(kind, "item_type", None), *getattr(kind, "item_types", ())]
     yield from ((f"{where}[…]", each) for each in inside if each is not None)
@@ -62,7 +62,7 @@ def _parts(kind: Any, where: str) -> Iterator[tuple[str, kinds.Type]]:
 def _comes_from_json(cls: Any) -> bool:
     try:
         return any(isinstance(value, cls) for value in _JSON)
-    except TypeError:  # a protocol that cannot be asked
+    except TypeError:  # a protocol that does not support isinstance
         return False
 
 
@@ -90,5 +90,5 @@ def _of_pydantic(model: Any) -> str:
         text = str(error).partition("\n")[0]
         if "IsInstanceSchema" in text or "CallableSchema" in text:
             return f"{name} holds what no JSON becomes: {text.partition('core_schema.')[2]}"
-        # Others cannot be described, which is not to say that they cannot be read.
+        # Other types have no JSON schema, but may still be decodable.
     return ""

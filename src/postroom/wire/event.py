@@ -11,7 +11,7 @@ from .message import Headers, Message
 
 
 class Progress(Struct, frozen=True):
-    """How far an event is, as its worker says: ``done`` of ``total``, and in words. None: it does not say."""
+    """A worker's progress report: ``done`` of ``total``, and a ``text``. A number is None if it was not reported."""
 
     done: float | None = None
     total: float | None = None
@@ -19,18 +19,15 @@ class Progress(Struct, frozen=True):
 
     @property
     def fraction(self) -> float | None:
-        """From 0 to 1. None if it is not known."""
+        """The completed part, from 0 to 1, or None if it is unknown."""
         if self.done is None or self.total is None or not self.total > 0:
             return None
         return min(1.0, max(0.0, self.done / self.total))
 
 
 class Event(Struct, frozen=True):
-    """What is known about an event.
-
-    ``attempt`` is 1 on the first; ``published`` and ``first_failed`` are seconds since the epoch, UTC;
-    ``headers`` are the publisher's own, without Postroom's.
-    """
+    """An event's metadata. ``attempt`` starts at 1. ``published`` and ``first_failed`` are in seconds since the
+    epoch. ``headers`` are the publisher's own, without Postroom's."""
 
     id: str
     queue: str
@@ -47,12 +44,13 @@ class Event(Struct, frozen=True):
     def progress(
         self, done: SupportsFloat | None = None, total: SupportsFloat | None = None, text: object = ""
     ) -> None:
-        """Says how far it is: ``progress(3, 10, "page 3")``. ``postroom running``, the dashboard and ``event_status``
-        show that.
+        """Reports the event's progress to ``postroom running``, the dashboard and ``event_status``, as in
+        ``progress(3, 10, "page 3")``.
 
         It takes a microsecond, so call it as often as you like: the consumer gets the latest report up to 20 times a
         second. Outside a consumer it does nothing. ``text`` is cut after 100 characters. In a batch, each of
-        ``current_events`` has its own progress."""
+        ``current_events`` has its own progress.
+        """
         report = Progress(None if done is None else float(done), None if total is None else float(total), str(text))
         for listener in _progress_listeners:
             listener(self.queue, self.id, report)
@@ -67,7 +65,7 @@ def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:
 
 
 def event_of(queue: str, message: Message) -> Event:
-    """The event that ``message`` of ``queue`` carries."""
+    """Returns the metadata of a message, as its worker sees it."""
     own = message.headers
     if not own:
         return Event(message.id, queue, 1, {}, message.published, None)

@@ -1,6 +1,6 @@
-"""The headers of Postroom's own. All that is known of an event's past is written here and travels with it.
+"""Postroom's own headers, which carry an event's whole history.
 
-A message without any of them, as a foreign program publishes it, is a first attempt of version 1.
+A message without any of them, as another program publishes it, is a first attempt with payload version 1.
 """
 
 from collections.abc import Mapping
@@ -19,21 +19,21 @@ VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many attempts have failed, crashes included
 CRASHES: Final = "postroom-crashes"  # how many of these attempts killed the executor
 FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
-GENERATION: Final = "postroom-generation"  # how often it was rescheduled: tells a retry from a redelivery
+GENERATION: Final = "postroom-generation"  # how often it was rescheduled: distinguishes retry and redelivery
 PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have rescheduled it before it could start
-SUSPECT: Final = "postroom-suspect"  # it runs alone. A number: it has begun to, and that return is a crash
-HELD: Final = "postroom-held"  # seconds since the epoch: since when it is retried in place, its followers waiting
+SUSPECT: Final = "postroom-suspect"  # it runs in isolation. A number: it has started, and may have crashed
+HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in place began
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
 CANCELS: Final = "postroom-cancels"  # True: its worker does not run, now or later, for an event with this id
 
-STEP: Final = "postroom-step"  # of a flow: what its worker returns is this step's result
-RUNNER: Final = "postroom-runner"  # of a flow that has waited: tells the event that runs it on from all others
+STEP: Final = "postroom-step"  # the flow's step that gets the worker's result
+RUNNER: Final = "postroom-runner"  # identifies the one event that may resume a flow after a wait
 
-REPLY_TO: Final = "postroom-reply-to"  # where its worker's answer is awaited: it is a request
-CORRELATION: Final = "postroom-correlation-id"  # what the answer is to name, if not the event's id
-DEADLINE: Final = "postroom-deadline"  # seconds since the epoch: afterwards the event is not worth doing
-ERROR: Final = "postroom-error"  # on a reply that is one: the exception's name
+REPLY_TO: Final = "postroom-reply-to"  # the address for the reply: the event is a request
+CORRELATION: Final = "postroom-correlation-id"  # the id that the reply carries, if not the event's
+DEADLINE: Final = "postroom-deadline"  # seconds since the epoch: when the event expires
+ERROR: Final = "postroom-error"  # on a reply that carries an error: the exception's name
 
 TRACEBACK: Final = "postroom-traceback"  # of the latest failure
 
@@ -49,11 +49,11 @@ OURS: Final = frozenset(
 )
 
 TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
-"""For people. They may be cut if the headers have to be shorter."""
+"""The headers with text for people. They may be truncated to make the headers fit."""
 
 
 def without_middle(text: str, most: int) -> str:
-    """At most ``most`` characters of a text for people: its beginning and its end."""
+    """Truncates a text to at most ``limit`` characters by removing its middle."""
     if len(text) <= most:
         return text
     half = most // 2 - 10
@@ -61,10 +61,8 @@ def without_middle(text: str, most: int) -> str:
 
 
 def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
-    """The header as a whole number of at least 0; ``default`` where it is absent or no number.
-
-    A foreign program may write anything here, so a wrong type is treated as absent, never as an error.
-    """
+    """Returns a header as an integer of at least 0, or ``default``. Other programs may write anything, so a value of
+    the wrong type is treated as absent."""
     value = headers.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return default
@@ -72,7 +70,7 @@ def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
 
 
 def moment(headers: Mapping[str, Header], name: str) -> float | None:
-    """The header as seconds since the epoch, or None."""
+    """Returns a header as seconds since the epoch, or None."""
     value = headers.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -80,7 +78,7 @@ def moment(headers: Mapping[str, Header], name: str) -> float | None:
 
 
 def text(headers: Mapping[str, Header], name: str) -> str:
-    """The header as text; empty where it is absent."""
+    """Returns a header as text, or an empty string."""
     value = headers.get(name)
     return value if isinstance(value, str) else ""
 
@@ -91,20 +89,18 @@ def awaits_result(headers: Mapping[str, Header]) -> bool:
 
 
 def key(headers: Mapping[str, Header], name: str = KEY) -> str | None:
-    """The key whose events keep their order; with the name ``LIMIT_KEY`` the one whose events are counted together.
-    None where there is none."""
+    """Returns the event's ordering key, or its key for limits if ``name`` is ``LIMIT_KEY``. None if it has none."""
     value = headers.get(name)
     return value if isinstance(value, str) else None
 
 
 def urgent(headers: Mapping[str, Header]) -> bool:
-    """Whether the event overtakes others. One with a key keeps its place in the order of that."""
+    """Returns whether the event overtakes others. An event with an ordering key never does."""
     return headers.get(URGENT) is True and KEY not in headers
 
 
 def shard(headers: Mapping[str, Header], shards: int) -> int | None:
-    """In which of so many shards an event with a key waits: all events of a key in the same one. None where there is
-    no key."""
+    """Returns the number of the shard for the event's key, or None if it has no key."""
     its = key(headers)
     if its is None:
         its = key(headers, LIMIT_KEY)
@@ -112,10 +108,8 @@ def shard(headers: Mapping[str, Header], shards: int) -> int | None:
 
 
 def rescheduled(headers: Mapping[str, Header], **changes: Header) -> Headers:
-    """Headers for the copy of an event that replaces it: one generation on, with ``changes`` applied.
-
-    ``changes`` are named by the constants above without their prefix: ``attempts=2, last_error="…"``.
-    """
+    """Returns the headers for a copy that replaces the event, with the next generation and with ``changes``. These
+    are named like the constants above, as in ``attempts=2, last_error="…"``."""
     fresh = dict(headers)
     fresh[GENERATION] = number(headers, GENERATION) + 1
     for name, value in changes.items():
@@ -130,24 +124,24 @@ def was_rescheduled(headers: Mapping[str, Header]) -> bool:
 
 
 def unasked(headers: Mapping[str, Header]) -> Headers:
-    """Headers for a dead letter, which can be requeued: without a deadline, and without the address for a reply."""
+    """Returns the headers without a deadline and a reply address, so that a dead letter can be requeued."""
     return {name: value for name, value in headers.items() if name not in _OF_A_REQUEST}
 
 
 def without_past(headers: Mapping[str, Header]) -> Headers:
-    """Headers without what has failed."""
+    """Returns the headers without the history of failed attempts."""
     return {name: value for name, value in headers.items() if name not in _OF_THE_PAST}
 
 
 def revived(headers: Mapping[str, Header]) -> Headers:
-    """Headers for a dead letter that goes back to its queue: its past is forgotten, the user's headers stay."""
+    """Returns the headers for a requeued dead letter: the history of its failures and its burial is removed."""
     gone = {*_OF_A_DEATH, *_OF_THE_PAST}
     kept = {name: value for name, value in headers.items() if name not in gone}
     return rescheduled(kept)
 
 
 def marked(headers: Headers) -> bool:
-    """The event is suspected of killing executors: it came back twice without an outcome, or has killed one. If it
-    starts and comes back again without an outcome, that is counted. Older versions count every return, so a consumer
-    that only held it returns it as a new copy."""
+    """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
+    has killed one. If it starts and is redelivered again, that counts as a crash. Older versions count every
+    redelivery, so a consumer that has only prefetched it returns it as a new copy."""
     return bool(headers) and (SUSPECT in headers or number(headers, CRASHES) > 0)

@@ -1,7 +1,7 @@
-"""A message: what a broker keeps of an event. The body is the payload as JSON and nothing else.
+"""``Message``, an event as a broker stores it. The body is the payload as JSON and nothing else.
 
-Every broker carries what is within the limits here. So an event can be sent now, or out of an outbox later, whatever
-the broker is by then.
+Every broker accepts messages within the limits defined here. So an event in an outbox can still be published after
+the application has changed its broker.
 """
 
 import math
@@ -19,10 +19,10 @@ Headers = dict[str, Header]
 
 
 MOST_BODY: Final = 16 * 2**20
-"""Bytes. Over a larger one RabbitMQ 4 closes the channel."""
+"""RabbitMQ 4 closes the channel if a body is larger."""
 
 MOST_HEADERS: Final = 32_768
-"""Bytes of all headers of an event, with 10 for each."""
+"""The limit for all headers of an event together, counting 10 bytes of overhead for each."""
 
 LONGEST_NAME: Final = 128
 LONGEST_TEXT: Final = 8192
@@ -48,12 +48,12 @@ _PAIRS = [first + second for first in _CROCKFORD for second in _CROCKFORD]
 
 
 def new_id() -> str:
-    """A ULID: 26 characters that sort by time (https://github.com/ulid/spec)."""
+    """Returns a ULID: 26 characters that sort by time (https://github.com/ulid/spec)."""
     return new_ids(1)[0]
 
 
 def new_ids(count: int) -> list[str]:
-    """So many ULIDs of this millisecond, in order: each is the one before plus 1, as the specification has it."""
+    """Returns ``count`` consecutive ULIDs of the current millisecond."""
     pair = _PAIRS
     number = int(time.time() * 1000) << 80 | int.from_bytes(os.urandom(10), "big")
     ids = []
@@ -68,7 +68,7 @@ def new_ids(count: int) -> list[str]:
 
 
 def created(event_id: str) -> float | None:
-    """When ``new_id`` has made this id, in seconds since the epoch. None if the publisher has chosen it."""
+    """Returns the time in a ULID, in seconds since the epoch, or None for any other id."""
     if len(event_id) != 26 or not set(event_id) <= set(_CROCKFORD):
         return None
     milliseconds = 0
@@ -78,7 +78,7 @@ def created(event_id: str) -> float | None:
 
 
 def check_id(queue: str, event_id: str) -> None:
-    """Raises PostroomError for what cannot be an event's id."""
+    """Raises PostroomError if the value is not a valid id for an event."""
     text = isinstance(event_id, str)
     if not text or not 0 < len(event_id) <= 128 or not event_id.isprintable() or _length(event_id) > 255:
         raise PostroomError(
@@ -87,8 +87,8 @@ def check_id(queue: str, event_id: str) -> None:
 
 
 def may_be_id(queue: str, event_id: str) -> bool:
-    """Whether an event can have this id, as far as brokers can be asked. Other programs choose ids of their own.
-    Raises PostroomError for what is no text."""
+    """Returns whether a broker can look up this id. This is laxer than ``check_id``, because other programs choose
+    their own ids. Raises PostroomError if it is not a string."""
     if not isinstance(event_id, str):
         check_id(queue, event_id)
     return _length(event_id) >= 0
@@ -116,14 +116,14 @@ def check_headers(queue: str, headers: Mapping[str, object]) -> None:
 
 
 def is_header(value: object) -> bool:
-    """Whether it can be the value of a header: text, a bool, a finite number, a whole one within 64 bits."""
+    """Returns whether a header may have this value: a string, a bool, a finite float or a 64-bit integer."""
     if isinstance(value, float):
         return math.isfinite(value)
     return isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**63)
 
 
 def _length(text: str) -> int:
-    """In bytes; -1 if UTF-8 cannot carry it."""
+    """Returns the length in bytes of UTF-8, or -1 if the text cannot be encoded."""
     try:
         return len(text.encode())
     except UnicodeEncodeError:

@@ -1,4 +1,4 @@
-"""A reply: what a worker's ``consume`` returned, as JSON, or the error that came instead, by name. Never pickled."""
+"""Replies to requests: a worker's result as JSON, or the name and message of an error. Nothing is pickled."""
 
 import msgspec
 from msgspec import Struct
@@ -18,15 +18,14 @@ class WrongReply(PostroomError):
 
 
 class Reply(Struct):
-    """One reply as the brokers see it: JSON and, where it is an error, the header that names it."""
+    """A reply as the brokers see it: a JSON body and, for an error, a header with the error's name."""
 
     headers: Headers
     body: bytes
 
 
 def encoded(returned: object, most: int = MOST) -> bytes:
-    """What ``consume`` returned, as JSON. Raises WrongReply where msgspec cannot encode it, or above ``most``
-    bytes."""
+    """Returns a worker's result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
     try:
         if hasattr(returned, "model_dump_json"):  # a pydantic model, which msgspec does not know
             body: bytes = returned.model_dump_json().encode()
@@ -45,12 +44,12 @@ def encoded(returned: object, most: int = MOST) -> bytes:
 
 
 def of_error(error: str, text: str) -> Reply:
-    """The reply that carries an error: its name in a header, and for other programs both in the body."""
+    """Returns the reply for an error. A header has its name, and the body has its name and message."""
     return Reply({h.ERROR: error[:MOST_NAME]}, msgspec.json.encode({"error": error, "text": text}))
 
 
 def returned(queue: str, reply: Reply) -> object:
-    """The value that a reply carries. Raises RequestFailed where it carries an error, or is no JSON."""
+    """Returns the value in a reply. Raises RequestFailed if the reply carries an error, or is not JSON."""
     try:
         value = parse(reply.body)
     except BadBody as bad:

@@ -1,6 +1,6 @@
-"""Flows: functions of several steps. A finished step is remembered, so a flow that was interrupted goes on after it.
+"""Flows: durable workflows. Each finished step is checkpointed, so an interrupted flow resumes after it.
 
-A flow is an event. Its worker runs the function from the top, and finished steps return what is remembered
-(``postroom.extensions.results``). When the function has to wait, it is left, and the event is put back with a delay,
-or acknowledged and published again later. ``run`` does that; ``steps`` runs the steps that are events of their own.
+A flow is an event. Its worker replays the function from the top, and finished steps return their checkpoints from the
+table ``results``. To wait, the function is unwound, and the event is either delayed, or acknowledged and published
+again later. ``run`` implements this, and ``steps`` runs the steps that are separate events.
 """

@@ -1,4 +1,4 @@
-"""Cancelled flows."""
+"""Cancels flows, and tells their parallel steps that they are no longer needed."""
 
 import threading
 import time
@@ -19,7 +19,7 @@ from .waiting import Waiting
 
 
 class Cancellation(Struct, tag="cancellation"):
-    """Of a flow that waits."""
+    """The payload of an event that cancels a waiting flow."""
 
     flow: str
 
@@ -31,7 +31,7 @@ def cancellation_of(flow: str) -> Message:
 
 
 def cancel(stored: Results, flow: str) -> bool:
-    """Ends a flow that waits. False if it does not."""
+    """Cancels a waiting flow, and returns False if it is not waiting. A child flow also fails its parent's step."""
     row = stored.one(flow)
     if row is None or not stored.change_own(flow, FlowState.WAITING, FlowState.CANCELLED, b"null", KEPT):
         return False
@@ -43,7 +43,8 @@ def cancel(stored: Results, flow: str) -> bool:
 
 
 def also_cancel(stored: Results, flow: str, cancelled: bool | None) -> bool | None:
-    """``cancelled``: what has become of the event. If it is that of a flow, the flow ends too."""
+    """Cancels the flow of an event, if it has one. ``cancelled`` is the result of ``Broker.cancel`` for the event,
+    and the return value is the result for both."""
     if stored.one(flow) is None:
         return cancelled
     if cancelled:
@@ -53,7 +54,7 @@ def also_cancel(stored: Results, flow: str, cancelled: bool | None) -> bool | No
 
 
 def alive(queue: str, flow: str) -> bool:
-    """Whether the flow still needs its steps. It may have ended in the last second."""
+    """Returns whether the flow has not ended. A positive answer is cached for a second."""
     now = time.monotonic()
     if (queue, flow) == getattr(_last_alive, "flow", None) and now - _last_alive.at <= 1.0:
         return True

@@ -15,8 +15,8 @@ from .place import Place
 
 
 def in_transaction(using: str | None, place: Place, call: str, act: Callable[[], Any], most: int) -> bytes:
-    """Calls ``act`` in a transaction of the application's database that also stores its result, unless that is stored
-    already. Returns the result as JSON, of ``most`` bytes."""
+    """Calls ``act`` in a transaction of the application's database that also stores its result, unless a result is
+    stored already. Returns the result as JSON of at most ``max_bytes``."""
     database = current().database
     if database is None:
         raise DeclarationError(
@@ -26,9 +26,9 @@ def in_transaction(using: str | None, place: Place, call: str, act: Callable[[],
     stored, inbox = Results(database.results(using), place.queue), inbox_of(database, place.queue, using)
 
     def record(fresh: list[int]) -> None:
-        # The inbox forgets after some days, and a flow may go on much later.
+        # The inbox's records expire after some days, and a flow may resume much later.
         if fresh and stored.one(place.flow, place.step, place.item) is None:
-            # Who cancels the flow may not know this database.
+            # The row expires, because a process that cancels the flow may not know this database.
             stored.add(place.flow, place.step, place.item, StepState.STARTED, call, encoded(act(), most), LONGEST)
 
     inbox.recording([f"{place.flow} {place.step} {place.item}"], record)
@@ -47,7 +47,7 @@ def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> In
 
 
 def forget(stored: Results, queue: str, flow: str, using: str | None, transactions: bool) -> None:
-    """The flow has ended, and its steps need not be remembered. ``transactions``: some ran ``in_transaction``."""
+    """Deletes the checkpoints of an ended flow. With ``transactions``, also those in the application's database."""
     stored.forget_steps(flow)
     if transactions and (database := current().database) is not None:
         its = Results(database.results(using), queue)

@@ -1,4 +1,4 @@
-"""Why a step was given up, as it is remembered."""
+"""The stored form of a step's final failure."""
 
 from typing import Final
 
@@ -9,11 +9,11 @@ from postroom.queues import exception_text
 from postroom.queues.signals import Bury, TimeLimitReached
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
-"""What fails an attempt of a step. Functions written for a command line call ``sys.exit``."""
+"""The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """``error``: the name of the exception, or of what else has ended the step. ``text``: what it says."""
+    """A step's final failure. ``error`` names the exception or another cause, and ``text`` is its message."""
 
     error: str
     text: str
@@ -21,11 +21,11 @@ class Failure(msgspec.Struct, frozen=True):
 
     @property
     def said(self) -> str:
-        """Both."""
+        """The error's name and its message, in one line."""
         return f"{self.error}: {self.text}" if self.text else self.error
 
     def exception(self, step: str) -> StepFailed:
-        """What the flow gets."""
+        """Returns the exception that is raised in the flow's function."""
         failed = StepFailed(f"step {step!r} failed: {self.said}", step, self.error, self.text)
         if self.traceback:
             failed.add_note(f"\nThe step's own exception:\n\n{self.traceback}")
@@ -33,7 +33,7 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 def failure_of(error: BaseException) -> Failure:
-    """What is remembered of an exception. ``Bury`` can have a cause that says more."""
+    """Returns the stored form of an exception. For a ``Bury`` with a cause, it describes the cause."""
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
     return Failure(exception_text.name_of(error), exception_text.text(error), exception_text.of_worker(error))

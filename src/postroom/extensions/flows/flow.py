@@ -1,4 +1,4 @@
-"""``@flow``: declares a flow, and ``notify_flow``."""
+"""The decorator ``@flow``, and ``notify_flow``."""
 
 import inspect
 import logging
@@ -39,12 +39,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class DeclareFlow(AssignQueue, frozen=True):
-    """Assigns the decorated function to a queue, as a flow: it is called with a ``Run`` and the payload, and what it
-    has done by the methods of ``Run`` is remembered. Publish to the queue to start a flow.
+    """Assigns the decorated function to a queue as a flow, which is a durable workflow. The function is called with a
+    ``Run`` and the payload, and the methods of ``Run`` checkpoint its steps. Publish to the queue to start a flow.
 
-    Takes the queue, or its name, and the options of ``assign_queue``. They apply as well to the queue of its parallel
-    steps, which is called as this one, with ``.steps`` behind it. ``timeout`` is the time limit of each step.
-    ``using``: the database of ``Run.once``. ``keep_results``: 7 days by default.
+    Takes the queue or its name, and the options of ``assign_queue``. The options also apply to the queue of the
+    flow's parallel steps, which is named ``NAME.steps``. ``timeout`` is the time limit of each step. ``using`` is the
+    database of ``Run.once``. ``keep_results`` is 7 days by default.
 
     Raises DeclarationError.
     """
@@ -76,7 +76,7 @@ class DeclareFlow(AssignQueue, frozen=True):
 
         for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
             setattr(Flow, attribute, getattr(target, attribute))
-        # To try again does not help against these. It does after FlowChanged: during a deploy, old and new code run.
+        # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
         rules |= {} if self.retry_rules is None else self.retry_rules
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
@@ -89,7 +89,7 @@ flow = declares("flow")(DeclareFlow)
 
 
 def _payload_type(given: DeclareFlow, target: Any) -> Any:
-    """The type of the flow's payload. Raises DeclarationError for what cannot be a flow."""
+    """Returns the type of the flow's payload. Raises DeclarationError if the function cannot be a flow."""
     name = getattr(target, "__qualname__", repr(target))
     if not inspect.isfunction(target) or inspect.iscoroutinefunction(target) or inspect.isgeneratorfunction(target):
         raise DeclarationError(f"{name} cannot be a flow: write a plain function, def {name}(run: Run, payload)")
@@ -115,7 +115,7 @@ def _payload_type(given: DeclareFlow, target: Any) -> Any:
 
 
 def _declare_steps(given: DeclareFlow, name: str) -> None:
-    """The queue of parallel steps, and of notifications."""
+    """Declares the queue and the worker for a flow's parallel steps, notifications and cancellations."""
     queue = registry.queue(name)
     limits = {limit: getattr(queue, limit) for limit in ("max_attempts", "backoff", "max_crashes", "max_bytes")}
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, Call | Notification | Cancellation, **limits)
@@ -132,7 +132,7 @@ def _declare_steps(given: DeclareFlow, name: str) -> None:
         place = place_in(message.headers)
         current_event().progress(text=f"{place.flow}: {place.step} {place.item} of {place.count}")
         if not alive(name, place.flow):
-            attempt.result_deferred = True  # nobody waits for it
+            attempt.result_deferred = True  # the flow has ended, so no result is stored
             return None
         try:
             return steps.run(event, given.using, place, of_steps.max_bytes)
@@ -153,12 +153,13 @@ def notify_flow(
     using: str | None = None,
     connection: Any = None,
 ) -> None:
-    """Ends the wait of ``Run.wait_for(name)``, which returns ``value``. It may come before the flow waits. If the
-    flow has ended, nothing happens.
+    """Notifies a flow, so that its ``Run.wait_for(name)`` returns ``value``. The notification may arrive before the
+    flow waits. If the flow has ended, it is ignored.
 
-    ``queue``: that of the flow. ``flow_id``: what the publish has returned that started it. In Django, inside
-    ``transaction.atomic()``, it is part of the transaction, as for ``queue_json_publish``, which also says what
-    ``using`` and ``connection`` are, and what this raises. Raises UnknownQueue if the queue has no flow."""
+    ``queue`` is the flow's queue, and ``flow_id`` is the id of the event that started the flow. Transactions,
+    ``using``, ``connection`` and exceptions are those of ``queue_json_publish``. Raises UnknownQueue if the queue has
+    no flow.
+    """
     if connection is None:
         refuse_on_a_loop("notify_flow", "anotify_flow")
     event = _notification(queue, flow_id, name, value)
@@ -171,7 +172,7 @@ async def anotify_flow(queue: Queue[Any] | str, flow_id: str, name: str, value: 
 
 
 def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any) -> Notification:
-    """Raises WrongPayload, and PostroomError for an id or a name that cannot exist."""
+    """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
     check_id(registry.queue(queue).name, flow_id)
@@ -180,7 +181,7 @@ def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any) 
 
 
 def _steps_of(queue: Queue[Any] | str) -> str:
-    """The queue of a flow's steps. Raises UnknownQueue."""
+    """Returns the name of the queue of a flow's steps. Raises UnknownQueue."""
     name = registry.queue(queue).name
     if registry.assignment(name) is None or name + STEPS_SUFFIX not in registry.assignments():
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")

@@ -1,4 +1,4 @@
-"""Functions that are steps: their names, and the types of what goes in and comes out."""
+"""Inspects the functions of steps: their import paths, and the types of their arguments and results."""
 
 import inspect
 from collections.abc import Callable, Sequence
@@ -18,21 +18,20 @@ _encode = msgspec.json.Encoder(enc_hook=lambda value: type(value).__qualname__, 
 
 
 def reference(function: Callable[..., Any]) -> str:
-    """Where the function is found again, as in ``shop.flows:charge``. Empty if it is not: it is a lambda, for
-    example."""
+    """Returns the function's import path, such as ``shop.flows:charge``. Empty if it has none, as for a lambda."""
     path = f"{getattr(function, '__module__', '')}:{getattr(function, '__qualname__', '')}"
     return path if _found(path) is function else ""
 
 
 def exists(path: str) -> bool:
-    """Whether this is still a reference. Another name for a function that was renamed is none."""
+    """Returns whether a function is still defined at this import path. An alias of a renamed one does not count."""
     found, name = _found(path), path.partition(":")[2]
     return found is not None and getattr(found, "__qualname__", name) == name
 
 
 def function_at(path: str) -> Callable[..., Any]:
-    """The function of this reference. Raises NeedsNewerCode if there is none, as during a deploy, and PostroomError
-    if it is not the application's own: whoever can write to the broker must not run any function of any library."""
+    """Returns the function at an import path. Raises NeedsNewerCode if there is none, as during a deploy. Raises
+    PostroomError unless the application defines it: write access to the broker must not allow calling any library."""
     if project.is_own(path.partition(":")[0].partition(".")[0]):
         function: Callable[..., Any] | None = _found(path)
         if function is None:
@@ -43,7 +42,7 @@ def function_at(path: str) -> Callable[..., Any]:
 
 
 def _found(path: str) -> Any:
-    """What this reference leads to. None if that does not exist."""
+    """Returns the object at an import path, or None."""
     try:
         return resolve_name(path)
     except (ImportError, AttributeError, ValueError):
@@ -51,14 +50,14 @@ def _found(path: str) -> Any:
 
 
 def digest(function: str, arguments: Any) -> str:
-    """Tells calls apart: the function's reference, and a hash of its arguments. What is not JSON counts by its type
-    alone."""
+    """Returns the fingerprint of a call: the function's import path, and a hash of the arguments. For an argument
+    that is not JSON, only its type is hashed."""
     return f"{function} {blake2b(_encode(arguments), digest_size=12).hexdigest()}"
 
 
 @lru_cache(1000)
 def _type(function: Callable[..., Any], name: str) -> Codec[Any]:
-    """That of a parameter, or of ``return``."""
+    """Returns the codec for a parameter's annotation, or for that of the result if ``name`` is ``return``."""
     try:
         hints = get_type_hints(function)
     except NameError as error:
@@ -71,11 +70,11 @@ def _type(function: Callable[..., Any], name: str) -> Codec[Any]:
 
 
 ANY: Final[Codec[Any]] = Codec(Any)
-"""The type of what has no annotation."""
+"""The codec for parameters and results without an annotation."""
 
 
 def check(function: object) -> None:
-    """Raises DeclarationError for what cannot be a step."""
+    """Raises DeclarationError if the object cannot be called as a step."""
     if isinstance(function, partial):
         function = function.func
     name = getattr(function, "__qualname__", None) or f"{function!r:.80}"
@@ -89,7 +88,7 @@ def check(function: object) -> None:
 
 
 def result_type(function: Callable[..., Any]) -> Codec[Any]:
-    """That of what the function returns. Raises DeclarationError if that cannot be JSON."""
+    """Returns the codec for the function's result. Raises DeclarationError if its type cannot be JSON."""
     try:
         return _type(function, "return")
     except TypeError:  # it cannot be hashed
@@ -97,8 +96,8 @@ def result_type(function: Callable[..., Any]) -> Codec[Any]:
 
 
 def typed(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-    """Arguments that were JSON, as the function's annotations have them. Raises TypeError if it does not take them,
-    and ``codec.BadBody``."""
+    """Converts JSON arguments to the types in the function's annotations. Raises TypeError if they do not fit its
+    signature, and BadBody if they do not fit the types."""
     signature = inspect.signature(function)
     bound = signature.bind(*args, **kwargs)
     for name, value in bound.arguments.items():

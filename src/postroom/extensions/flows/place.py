@@ -1,4 +1,4 @@
-"""Which result an event brings to a flow."""
+"""Identifies the step of a flow that an event's result belongs to."""
 
 from msgspec import Struct
 
@@ -7,7 +7,7 @@ from postroom.wire.message import Headers
 
 
 class Place(Struct, frozen=True):
-    """Which result an event brings: ``item`` of the ``count`` of a step. ``queue``: the flow's."""
+    """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue."""
 
     queue: str
     flow: str
@@ -16,11 +16,11 @@ class Place(Struct, frozen=True):
     count: int
 
     def header(self) -> str:
-        """As it travels."""
+        """Returns the value of the header ``STEP``."""
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
 
 
 def place_in(headers: Headers) -> Place:
-    """The place in an event's header."""
+    """Parses an event's header ``STEP``."""
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
     return Place(queue, flow, step, int(item), int(count))

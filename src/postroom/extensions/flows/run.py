@@ -1,4 +1,4 @@
-"""``Run``: what a flow's function gets. Its methods remember what they have done."""
+"""``Run``, the first argument of a flow's function. Its methods run steps and checkpoint their results."""
 
 import time
 from collections import Counter
@@ -37,17 +37,17 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 STALLED: Final = 7200.0
-"""Seconds without a finished step after which another event may run a flow. No retry waits for over an hour."""
+"""Seconds without a finished step after which another event may take over a flow. No retry waits for over an hour."""
 LOOKS_AGAIN: Final = 600.0
-"""Seconds after which such an event comes again."""
+"""Seconds after which a duplicate event checks again whether its flow has stalled."""
 
 PRECISION: Final = 0.05
-"""Seconds by which a pause may end too early."""
+"""Seconds by which a sleep may end early."""
 
 
 class LeaveFunction(BaseException):
-    """Leaves the function of a flow, past its ``except Exception``. ``error``: what the attempt has failed with, or
-    how it goes on. None: other events run the flow on."""
+    """Unwinds a flow's function, past its ``except Exception``. ``error`` is the exception or signal that the attempt
+    ends with. If it is None, the event is acknowledged and another event resumes the flow."""
 
     def __init__(self, error: BaseException | None) -> None:
         super().__init__()
@@ -55,8 +55,8 @@ class LeaveFunction(BaseException):
 
 
 def leaving(method: Callable[Concatenate["Run", P], T]) -> Callable[Concatenate["Run", P], T]:
-    """Signals that the method raises leave the function of the flow. If that has caught ``LeaveFunction``, each
-    further method of the run raises it again."""
+    """Decorates a method of ``Run`` so that a signal, such as ``Retry``, unwinds the flow's function. If the function
+    catches ``LeaveFunction``, every further method of the run raises it again."""
 
     @wraps(method)
     def call(run: "Run", /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -88,11 +88,11 @@ def _open_transactions() -> int:
 
 
 class Run:
-    """One run of a flow's function. ``id`` is that of its event, which ``notify_flow`` takes.
+    """One run of a flow's function. ``id`` is the id of its event, which ``notify_flow`` takes.
 
-    The function runs from the top again and again: after an interruption, a failure, and each wait. What a method of
-    this has done is not done again: it returns at once what is remembered. All else happens each time. So everything
-    with an effect, and everything that can change, such as the time or a query, belongs in a step.
+    The function is replayed from the top after each interruption, failure and wait. A step that has finished does not
+    run again, but returns its checkpoint at once. All other code runs every time. So side effects, and anything that
+    can change, such as the time or a query, belong in a step.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class Run:
         self._attempt = current_attempt()
         (self._event,) = self._attempt.messages
         self._runner = h.text(self._event.headers, h.RUNNER) or f"@{self._event.published!r}"
-        """The same at each delivery and retry of an event. If it is published twice, one of the two runs the flow."""
+        """Identifies the event across redeliveries and retries. Of two duplicates, only one runs the flow."""
         self.id: str = self._event.id
         self._called: Counter[str] = Counter()
         self._notified: Counter[str] = Counter()
@@ -123,9 +123,9 @@ class Run:
         """Transactions that were open before the flow began: those of a test."""
         self._transactions = False
         self._rows: dict[tuple[str, int], Row] = {}
-        """What was remembered before this run, by step and item."""
+        """The checkpoints of earlier runs, by step and item."""
         self._uncalled: dict[str, str] = {}
-        """Steps that have run, and were not called in this run yet, with the references of their functions."""
+        """The checkpointed steps that this run has not called yet, with the import paths of their functions."""
 
     # What flows call
 
@@ -134,19 +134,20 @@ class Run:
     @overload
     def step(self, function: Queue[R], payload: R, /) -> Any: ...
     def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Calls the function, and remembers what it returns: JSON, of the type that its annotation names.
+        """Calls the function and checkpoints its result, which must be JSON of the annotated type.
 
-        With a ``Queue`` and a payload: publishes an event there, and goes on when its worker is done, with what that
-        returned.
+        Given a ``Queue`` and a payload, it publishes an event there, waits for its worker, and returns the worker's
+        result.
 
-        Raises StepFailed when the step was given up: after ``max_attempts``, or because it raised ``Bury``."""
+        Raises StepFailed if the step has used up ``max_attempts``, or has raised ``Bury``.
+        """
         if isinstance(function, Queue):
             return self.each(function, args)[0]
         return self._here(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """``step`` in a transaction of Django's database that also stores the result. So what the function writes
-        there, and publishes, comes to be exactly once, even if the process is killed."""
+        """Runs a step in a transaction of Django's database that also stores the checkpoint. So the function's writes
+        to that database, and its publishes, take effect exactly once, even if the process is killed."""
         result: T = self._here(function, args, kwargs, once=True)
         return result
 
@@ -173,11 +174,12 @@ class Run:
     def each(
         self, function: Any, items: Iterable[Any], /, *, once: bool = False, return_exceptions: bool = False
     ) -> list[Any]:
-        """Calls the function with each item, in an event of its own, on all machines at the same time. Returns the
-        results in the order of the items. With a ``Queue``: its worker gets the items.
+        """Calls the function with each item in parallel, as separate events, and returns the results in the order of
+        the items. Given a ``Queue``, it publishes the items there.
 
-        ``once``: each call is as in ``once``. Raises StepFailed when all are done and one was given up; with
-        ``return_exceptions``, the list has it in the place of each result that is missing."""
+        With ``once``, each call runs as in ``Run.once``. If a call has failed for good, StepFailed is raised when all
+        have ended. With ``return_exceptions``, the list has a StepFailed in place of each missing result instead.
+        """
         items = list(items)
         if isinstance(function, Queue):
             if once:
@@ -188,15 +190,15 @@ class Run:
         return self._together(getattr(function, "__qualname__", "each"), calls, once, return_exceptions)
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
-        """As ``each``, for different functions: ``run.all(partial(resize, photo), partial(scan, photo))``."""
+        """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``."""
         for call in calls:
             check(call)
         return self._together("all", [partial(call) for call in calls], once, return_exceptions)
 
     @leaving
     def sleep(self, /, seconds: "float | timedelta" = 0, **parts: float) -> None:
-        """Goes on later: ``run.sleep(days=1)``. Takes seconds, a ``timedelta``, or what that takes, up to a year. The
-        event is delayed meanwhile, and nothing waits in memory."""
+        """Suspends the flow, as in ``run.sleep(days=1)``. Takes seconds, a ``timedelta`` or its keyword arguments, up
+        to a year. The flow's event is delayed meanwhile, so it occupies no worker."""
         pause = self._seconds(timedelta(seconds=seconds, **parts) if parts else seconds)  # type: ignore[arg-type]
         step = self._named("sleep")
         until = self._end_of_pause(step, pause)
@@ -206,10 +208,11 @@ class Run:
 
     @leaving
     def wait_for(self, name: str, timeout: "float | timedelta | None" = None) -> Any:
-        """Waits for ``notify_flow(…, name, value)``, which may have come before. Returns the value. Notifications of
-        the same name are taken in order.
+        """Suspends the flow until ``notify_flow(…, name, value)`` is called, and returns the value. Notifications may
+        arrive earlier, and those of one name are returned in order.
 
-        ``timeout``: seconds or a timedelta, up to a year. After it, raises TimeoutError."""
+        Raises TimeoutError after ``timeout``, which is seconds or a timedelta, up to a year.
+        """
         timer = self._named(f"wait_for {name}")
         step, item = notification_step(name), self._notified[name] + 1
         pause = None if timeout is None else self._seconds(timeout)
@@ -220,12 +223,12 @@ class Run:
                 self._wait(step, lambda: self._results.one(self.id, step, item) is not None, timer, pause)
             self._remember(timer, StepState.FAILED, "", timed.body)
             in_time = False
-        if not in_time:  # what comes now is for the next wait
+        if not in_time:  # a late notification is left for the next wait
             raise TimeoutError(f"nobody has notified flow {self._queue.name!r} {self.id} of {name!r} in time")
         self._notified[name] += 1
         if timed is not None and timed.state == StepState.STARTED:
             self._results.finish(self.id, timer, 0, StepState.DONE, "", b"null")
-            if (its := broker()).sees_inside:  # otherwise the timer's event comes in vain
+            if (its := broker()).sees_inside:  # otherwise the timeout's event arrives and is ignored
                 patiently(lambda: its.cancel(self._queue.name, self.id, running=False))
         return msgspec.json.decode(self._rows[step, item].body)
 
@@ -259,19 +262,19 @@ class Run:
         return decode(body)
 
     def _failed(self, step: str, call: str, error: BaseException) -> None:
-        """Raises what follows: StepFailed after the last attempt, and otherwise ``LeaveFunction``."""
+        """Raises StepFailed after the step's last attempt. Otherwise unwinds the function, so that it is retried."""
         self._attempt.restart_time_limit()
         attempt = 1 if self._attempt.checkpointed else current_event().attempt
         if not is_last(error, self._queue, self._rules, attempt):
             raise LeaveFunction(error) from error
         failure = failure_of(error)
         self._remember(step, StepState.FAILED, call, msgspec.json.encode(failure))
-        raise structs.replace(failure, traceback="").exception(step) from error  # which has it
+        raise structs.replace(failure, traceback="").exception(step) from error  # the cause has the traceback
 
     # Steps in events of their own
 
     def _together(self, name: str, calls: "Sequence[partial[Any]]", once: bool, return_exceptions: bool) -> list[Any]:
-        """Calls functions on other machines."""
+        """Runs the calls in parallel, as events of the flow's queue for steps."""
         payloads = [steps.call_of(call, once) for call in calls]
         self._transactions |= once
         types = [result_type(call.func) for call in calls]
@@ -314,11 +317,11 @@ class Run:
             for row, its in zip(rows, types, strict=True)
         ]
 
-    # What is remembered
+    # Checkpoints
 
     def _begin(self) -> Row | None:
-        """Returns the flow's own row if it has ended. Raises Drop if the flow was deleted or cancelled, and
-        LeaveFunction if another event runs it on, as after a timer that was not needed."""
+        """Loads the checkpoints and claims the flow for this event. Returns the flow's row if it is done already.
+        Raises Drop if the flow was deleted or cancelled, and LeaveFunction if another event runs it."""
         self._load()
         own = self._rows.get(("", 0))
         if own is None:
@@ -333,8 +336,8 @@ class Run:
                 raise Drop("the flow was cancelled")
             return own
         if own.state == FlowState.WAITING and own.source != self._runner:
-            # This event has come again, or too late: the flow needs it no more, and it may be acknowledged at any
-            # time. If what the flow waits for is there, and who should have woken it has died, another one goes on.
+            # This event is a duplicate or a late timeout, and may be acknowledged at any time. But the process that
+            # should have woken the flow may have died, so wake it with a new event.
             wake(self._results, self.id, again=True)
             raise LeaveFunction(None)
         if own.state == FlowState.RUNNING and own.source != self._runner and h.RUNNER not in self._event.headers:
@@ -344,12 +347,15 @@ class Run:
         if own.state != FlowState.RUNNING:
             if not self._results.claim(self.id, self._runner):
                 return self._begin()
-            self._load()  # again, for a result that came before the claim has woken nobody
+            self._load()  # again, because a result that arrived before the claim has not woken the flow
         return None
 
     def _take_over_if_stalled(self, own: Row) -> None:
-        """The flow was published twice. Or its one event was, by another program, without a time: RabbitMQ knows none
-        for it, so it has another one at each delivery. Then it must run on if nobody else does."""
+        """Takes the flow over from another event if it has stalled, and otherwise retries later.
+
+        Usually the flow was published twice. But an event that another program has published to RabbitMQ without a
+        timestamp also looks like a new event at each delivery.
+        """
         latest = max(row.at for row in self._rows.values())
         if time.time() - latest < STALLED:
             raise LeaveFunction(Retry("another event runs this flow", after=LOOKS_AGAIN))
@@ -362,7 +368,7 @@ class Run:
         self._uncalled = {step: path for step, path in paths.items() if path}
 
     def _named(self, step: str) -> str:
-        """The name of the next call of this step."""
+        """Returns the name for the next call of a step: ``charge``, then ``charge#2``, and so on."""
         self._called[step] += 1
         number = self._called[step]
         name = step if number == 1 else f"{step}#{number}"
@@ -370,8 +376,8 @@ class Run:
         return name
 
     def _known(self, step: str, call: str) -> Row | None:
-        """What is remembered of this step. Raises StepFailed if it was given up, and ``LeaveFunction`` with
-        FlowChanged."""
+        """Returns the step's checkpoint, or None. Raises StepFailed if the step has failed for good, and unwinds the
+        function with FlowChanged if the code no longer matches the checkpoints."""
         row = self._rows.get((step, 0))
         if row is None:
             self._refuse_renamed()
@@ -387,7 +393,8 @@ class Run:
         return row
 
     def _refuse_renamed(self) -> None:
-        """Before a step runs for the first time: it may be one that has run under another name."""
+        """Unwinds the function with FlowChanged if the function of a checkpointed step no longer exists. The step
+        that is about to run could be the same one under a new name."""
         for step, path in self._uncalled.items():
             if not exists(path):
                 self._refuse(
@@ -407,14 +414,14 @@ class Run:
         if not self._results.set_mine(self.id, self._runner, state, source, body):
             own = self._results.one(self.id)
             if own is None or own.state in ENDED:
-                # Who has ended it may have died before telling those who wait for its result.
+                # The process that ended the flow may have died before it passed on the result.
                 raise LeaveFunction(Retry("another event has ended the flow", after=1))
             raise LeaveFunction(None)
 
     # Waiting
 
     def _seconds(self, pause: "float | timedelta") -> float:
-        """How long a pause is. Raises DeclarationError if there is none of this length."""
+        """Converts the length of a sleep or timeout to seconds. Raises DeclarationError if it is invalid."""
         seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
         if not isinstance(seconds, int | float) or not 0 <= seconds <= LONGEST_DELAY:
             raise DeclarationError(
@@ -423,7 +430,8 @@ class Run:
         return seconds
 
     def _pause(self, step: str, seconds: float) -> None:
-        """Returns if the pause is over. It begins with the first call."""
+        """Returns if the timer ``step`` has run out, and otherwise delays the event. The first call starts the
+        timer."""
         until = self._end_of_pause(step, seconds)
         if (step, 0) not in self._rows:
             self._refuse_renamed()
@@ -434,18 +442,18 @@ class Run:
             raise LeaveFunction(Retry(f"the flow waits for {pause}", after=min(left, LONGEST_DELAY)))
 
     def _end_of_pause(self, step: str, seconds: float) -> float:
-        """Seconds since the epoch. ``seconds``: how long the pause is, if it begins now."""
+        """Returns when the timer runs out, in seconds since the epoch. A new timer runs for ``seconds`` from now."""
         begun = self._rows.get((step, 0))
         return self._attempt.clock() + seconds if begun is None else msgspec.json.decode(begun.body, type=float)
 
     def _wait(
         self, step: str, resolved: Callable[[], bool], timer: str = "", seconds: float | None = None
     ) -> NoReturn:
-        """Leaves the function until the results of this step are there, which ``resolved`` says, or the seconds are
-        over. ``timer`` is the step that measures them."""
+        """Suspends the flow until the step's results have arrived, which ``resolved`` checks. With ``seconds``, it
+        also starts a timeout, which is checkpointed as the step ``timer``."""
         event = Message(self.id, self._event.body, h.without_past(self._event.headers), self._event.published)
         self._set_own(FlowState.WAITING, msgspec.json.encode(Waiting(self._queue.name, event, step)))
-        # It may have been resolved before anybody could see that this waits.
+        # The results may have arrived before the flow was marked as waiting.
         if resolved():
             wake(self._results, self.id, again=False)
         elif seconds is not None:
@@ -456,7 +464,7 @@ class Run:
     # The end
 
     def _end(self, returned: Any) -> None:
-        """The function has returned."""
+        """Stores the flow's result, and deletes its checkpoints."""
         try:
             body = encoded(returned, self._queue.max_bytes)
         except WrongReply as error:
@@ -469,14 +477,14 @@ class Run:
 def is_last(
     error: BaseException, queue: Queue[Any], rules: Mapping[type[Exception], RetryRule], attempt: int
 ) -> bool:
-    """Whether a step is given up after this exception. Signals other than Bury say how the event goes on."""
+    """Returns whether this exception fails a step for good. Of the signals, only ``Bury`` does."""
     if isinstance(error, Signal) and not isinstance(error, Bury):
         return False
     return isinstance(error, Bury) or attempt >= (rule_for(error, rules).max_attempts or queue.max_attempts)
 
 
 def _failure(row: Row) -> StepFailed:
-    """Of a step that was given up."""
+    """Returns the exception for the checkpoint of a failed step."""
     return msgspec.json.decode(row.body, type=Failure).exception(row.step)
 
 

@@ -1,7 +1,7 @@
-"""Steps that are events: those of ``Run.each`` and ``Run.all``, and those in queues of the application.
+"""Steps that are separate events: those of ``Run.each`` and ``Run.all``, and those in the application's queues.
 
-Such an event names its step in a header. What its worker returns is stored as the step's result. Whoever stores the
-last one publishes the flow's event again.
+Such an event names its step in a header, and its worker's result is stored as the step's checkpoint. The process that
+stores the step's last result wakes the flow.
 """
 
 from collections.abc import Sequence
@@ -30,11 +30,11 @@ from .waiting import wake
 MOST_ITEMS: Final = 100_000
 
 LOOKED_AT: Final = 500
-"""Items whose presence is read at once."""
+"""How many item numbers ``complete`` reads in one query."""
 
 
 class Call(Struct, tag="call"):
-    """Calls a function. ``once``: in a transaction that stores the result too."""
+    """The payload of a parallel step. With ``once``, the function runs in a transaction that stores its result."""
 
     function: str
     args: list[Any]
@@ -43,7 +43,7 @@ class Call(Struct, tag="call"):
 
 
 def call_of(function: "partial[Any]", once: bool) -> Call:
-    """The call of a function with its arguments. Raises DeclarationError if other processes could not find it."""
+    """Returns the payload for a call. Raises DeclarationError if other processes could not import the function."""
     path = reference(function.func)
     if not path:
         name = getattr(function.func, "__qualname__", repr(function.func))
@@ -74,7 +74,7 @@ def publish(queue: Queue[Any], payloads: Sequence[Any], places: Sequence[Place])
 
 
 def run(call: Call, using: str | None, place: Place, most: int) -> Any:
-    """Calls the function. Returns what it returned. ``most``: bytes that this may have."""
+    """Calls the function of a parallel step, and returns its result."""
     function = function_at(call.function)
     bound = typed(function, call.args, call.kwargs)
     act = partial(function, *bound.args, **bound.kwargs)
@@ -84,7 +84,7 @@ def run(call: Call, using: str | None, place: Place, most: int) -> Any:
 
 
 def returned(event: Message, value: Any, most: int) -> None:
-    """An event that is a step has run. ``most``: bytes that its result may have."""
+    """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
     place = place_in(event.headers)
     if isinstance(value, Failure):
         given_up(place, value)
@@ -98,7 +98,7 @@ def returned(event: Message, value: Any, most: int) -> None:
 
 
 def given_up(place: Place, failure: Failure) -> None:
-    """A step will not succeed."""
+    """Stores an item's final failure, and wakes the flow if no other item is missing."""
     _store(place, StepState.FAILED, msgspec.json.encode(failure))
 
 
@@ -110,11 +110,11 @@ def _store(place: Place, state: StepState, body: bytes) -> None:
 
 
 _first_missing: dict[tuple[str, str, str], int] = {}
-"""Up to where all items of a step were there when this process last looked. So it reads few rows for each result."""
+"""The first item of each step that was missing at the last check. The next check starts there, and reads few rows."""
 
 
 def complete(stored: Results, place: Place) -> bool:
-    """Whether all results of the step are there."""
+    """Returns whether all results of the step are stored."""
     step = place.queue, place.flow, place.step
     first = _first_missing.get(step, 1)
     most = 1  # usually the first missing one is still missing, and nothing else need be read

@@ -1,4 +1,4 @@
-"""Flows that wait: what is remembered of them, what wakes them, and notifications."""
+"""Wakes waiting flows, and stores their notifications."""
 
 from typing import Any, Final
 
@@ -14,17 +14,16 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
 NOTIFIED: Final = "?"
-"""Before the name of a notification."""
+"""The prefix of the step under which notifications are stored."""
 
 LONGEST_NAME: Final = 128
-"""Characters of a notification's name."""
 
 KEPT_EARLY: Final = 365 * 86400.0
-"""Seconds that a notification waits for a flow that has not begun."""
+"""Seconds for which a notification is kept if its flow has not started."""
 
 
 class Notification(Struct, tag="notification"):
-    """For a flow that waits, or will wait, for ``name``."""
+    """The payload of ``notify_flow``."""
 
     flow: str
     name: str
@@ -32,8 +31,8 @@ class Notification(Struct, tag="notification"):
 
 
 class Waiting(Struct):
-    """What is remembered of a flow that waits: its event, the queue of that, and the step whose results are
-    missing."""
+    """The stored state of a waiting flow: its queue, the event that will resume it, and the step that it waits
+    for."""
 
     queue: str
     event: Message
@@ -41,7 +40,8 @@ class Waiting(Struct):
 
 
 def wake(stored: Results, flow: str, again: bool) -> None:
-    """Publishes the event of a flow that waits. ``again``: somebody may have died while doing that."""
+    """Publishes the event of a waiting flow. With ``again``, it does so even if the flow was woken before, because
+    the process that woke it may have died before publishing."""
     runner = new_id()
     woken = stored.wake(flow, runner)
     row = stored.one(flow) if woken or again else None
@@ -54,7 +54,7 @@ def wake(stored: Results, flow: str, again: bool) -> None:
 
 
 def store_notification(queue: str, event: Message, notification: Notification) -> None:
-    """The flow gets the notifications of a name in the order of their arrival."""
+    """Stores a notification after the others of its name, unless it is a redelivery, and wakes the flow."""
     stored, flow, step = patient_results(queue), notification.flow, notification_step(notification.name)
     own = stored.one(flow)
     if own is not None and own.state in ENDED:
@@ -63,13 +63,12 @@ def store_notification(queue: str, event: Message, notification: Notification) -
     while True:
         last, again = stored.last_item(flow, step, event.id)
         if again or stored.add(flow, step, last + 1, StepState.DONE, event.id, body, KEPT_EARLY):
-            break  # otherwise another notification has this place
+            break  # otherwise a concurrent notification has taken this number
     wake(stored, flow, again)
 
 
 def notification_step(name: str) -> str:
-    """The step under which the notifications of this name are stored, as its items. Raises PostroomError for what
-    cannot be a name."""
+    """Returns the step whose items are the notifications of this name. Raises PostroomError for an invalid name."""
     if not isinstance(name, str) or not 0 < len(name) <= LONGEST_NAME or not name.isprintable():
         raise PostroomError(f"a notification's name has 1 to {LONGEST_NAME} printable characters, not {name!r:.130}")
     return NOTIFIED + name

@@ -1,1 +1,1 @@
-"""What is remembered of events: the finished steps of flows, and what events returned."""
+"""The table ``results``, which stores the checkpoints of flows and the results of events."""

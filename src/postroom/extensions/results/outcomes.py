@@ -1,4 +1,4 @@
-"""What events returned, or why they were buried, in queues with ``keep_results``. For ``event_status``."""
+"""``keep_results``: stores what events returned, or why they were buried, for ``event_status``."""
 
 import inspect
 import time
@@ -22,14 +22,14 @@ from .states import ResultState
 
 
 def kept_for(queue: str) -> bool:
-    """Whether the outcomes of this queue's events are kept, as far as this process knows its worker."""
+    """Returns whether the queue's worker is a flow or has ``keep_results``. False if the worker is unknown here."""
     assignment = registry.assignment(queue)
     has_flow = registry.assignment(queue + STEPS_SUFFIX) is not None
     return assignment is not None and (assignment.options.keep_results is not None or has_flow)
 
 
 def outcome(queue: str, event_id: str) -> Row | None:
-    """What is known of an event. Its ``state`` is ``DONE`` or ``FAILED``, or another one of a flow."""
+    """Returns an event's own row, whose state is a ``ResultState`` or a ``FlowState``. None if it has no row."""
     if registry.assignment(queue) is not None and not kept_for(queue):
         return None
     stored = results_beside(broker(), queue)
@@ -59,7 +59,7 @@ class KeptResults(Extension):
         return keep_async if inspect.iscoroutinefunction(handler) else keep
 
     def on_buried(self, queue: str, message: Message) -> None:
-        """Stores why the event was given up."""
+        """Stores why the event was buried."""
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
         patient_results(queue).set_buried(message.id, reason, died, _seconds(queue))
@@ -70,12 +70,12 @@ def _seconds(queue: str) -> float:
 
 
 def check_table(queue: str) -> None:
-    """Raises PostroomError if there is no table for what is to be remembered of this queue's events."""
+    """Raises PostroomError if the table ``results`` is not available."""
     results(queue).one("")
 
 
 def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
-    """Raises Bury for what is no JSON: the worker has done its work, and must not do it again."""
+    """Stores a result. Raises Bury if it is not JSON, because a retry would repeat work that is done."""
     try:
         body = encoded(returned)
     except WrongReply as error:

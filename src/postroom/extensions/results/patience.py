@@ -1,4 +1,4 @@
-"""What a worker has done must be remembered. So if the broker is away, the worker waits for it."""
+"""Retries a worker's calls while the broker is unavailable, so that finished work is not lost."""
 
 import time
 from collections.abc import Callable
@@ -14,15 +14,15 @@ from .results import Results, results
 T = TypeVar("T")
 
 PATIENCE: Final = 60.0
-"""Seconds to try again. Then the event goes back to its queue."""
+"""Seconds after which the worker gives up, and its event goes back to the queue."""
 PAUSES: Final = 0.05, 1.0
 """Seconds between two tries: the first, and the longest."""
 AFTER: Final = 10.0
-"""Seconds until the event comes back."""
+"""Seconds until that event is retried."""
 
 
 def patiently(act: Callable[[], T]) -> T:
-    """Returns what ``act`` returns. Raises Retry if the broker is away for too long."""
+    """Calls ``act`` with backoff until it raises no BrokerError. Raises Retry if the broker stays unavailable."""
     until = time.monotonic() + PATIENCE
     pause, longest = PAUSES
     while True:
@@ -40,6 +40,7 @@ def patiently(act: Callable[[], T]) -> T:
 
 
 def patient_results(queue: str) -> Results:
-    """``results`` for workers: it raises Retry instead of BrokerError."""
+    """Returns the queue's ``Results`` for use in a worker: its statements are retried by
+    ``retry_while_unavailable``."""
     table = results(queue).table
     return Results(lambda *call: patiently(lambda: table(*call)), queue)

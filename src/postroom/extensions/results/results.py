@@ -1,4 +1,4 @@
-"""One table in the broker, or in the application's database if the broker is RabbitMQ."""
+"""Reads and writes the table ``results``. It is in the broker, or with RabbitMQ in the application's database."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -14,9 +14,9 @@ from postroom.runtime.runtime import broker, current
 from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 
 KEPT: Final = 7 * 86400.0
-"""Seconds for which the outcome of a flow is remembered."""
+"""Seconds for which the result of a flow is kept by default."""
 LONGEST: Final = 400 * 86400.0
-"""Seconds after which a flow is forgotten if nothing has happened to it. The longest pause is a year."""
+"""Seconds after which an inactive flow is deleted. This exceeds the longest sleep, which is a year."""
 
 CLEANED_EVERY: Final = 60.0
 TOGETHER: Final = 500
@@ -63,7 +63,7 @@ UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHE
 _SET_UNLESS_ENDED: Final = f"{_SET_OWN} AND state NOT IN {_ENDED}"
 _SET_IF_OLDER: Final = f"{_SET_OWN} AND at <= %s"
 _CHANGE_OWN: Final = f"{_SET_OWN} AND state = %s"
-# If the answer is lost, these are asked again: then what they have done must be found.
+# These are repeated if the database's answer is lost, so they also match the row that they have written.
 _SET_MINE: Final = f"{_SET_UNLESS_ENDED} AND (source = %s OR (state = %s AND body = %s))"
 _CLAIM: Final = f"""
 UPDATE results SET state = {FlowState.RUNNING:d}, source = %s, at = %s
@@ -89,7 +89,7 @@ _CLEAN: Final = """
 DELETE FROM results WHERE (queue, event) IN (
     SELECT queue, event FROM (SELECT queue, event FROM results WHERE step = '' AND expires < %s) AS its)
 """
-# Such as notifications of flows that have never begun. A flow that is there needs its own for as long as it lives.
+# Deletes expired rows that have no flow, such as notifications for a flow that never started.
 _CLEAN_STEPS: Final = """
 DELETE FROM results WHERE expires < %s AND (queue, event) IN (
     SELECT queue, event FROM (
@@ -100,11 +100,12 @@ DELETE FROM results WHERE expires < %s AND (queue, event) IN (
 
 
 class Row(Struct, frozen=True):
-    """What is known of an event (``step`` is empty, and ``item`` 0), or of one of its steps.
+    """An event's own row, in which ``step`` is empty and ``item`` is 0, or the row of one of its steps.
 
-    ``source``: for a step, which function was called with what; for a notification, the id of the event that brought
-    it; for a flow, the header ``RUNNER`` of the event that runs it. ``body``: JSON. ``at``: seconds since the
-    epoch."""
+    ``state`` and the JSON in ``body`` are described in ``states``. ``at`` is in seconds since the epoch. ``source``
+    is the fingerprint of a step's call, the id of a notification's event, or the header ``RUNNER`` of the event that
+    runs a flow.
+    """
 
     step: str
     item: int
@@ -115,8 +116,8 @@ class Row(Struct, frozen=True):
 
 
 class Items(Struct, frozen=True):
-    """The items of a step that are in the same state. ``first``: the lowest number. ``latest``: when the last one
-    came, in seconds since the epoch."""
+    """A summary of a step's items that have the same state. ``number`` counts them, ``first`` is the lowest item, and
+    ``latest`` is when the last one was stored, in seconds since the epoch."""
 
     step: str
     state: int
@@ -126,8 +127,7 @@ class Items(Struct, frozen=True):
 
 
 _cleaned: dict[type, float] = {}
-"""When this process last deleted what was kept long enough, by ``time.monotonic``: in the broker, and in the
-application's database."""
+"""When this process last deleted expired rows, in monotonic seconds, by the type of the table."""
 
 
 class Results:
@@ -139,49 +139,47 @@ class Results:
         self._queue = queue
 
     def of(self, event: str) -> list[Row]:
-        """All rows of an event, its own first."""
+        """Returns all rows of an event, its own row first."""
         return [_row(columns) for columns in self._rows(_ALL, self._queue, event)]
 
     def one(self, event: str, step: str = "", item: int = 0) -> Row | None:
-        """One row."""
+        """Returns the row of a step's item, or by default the event's own row."""
         found = self._rows(_ONE, self._queue, event, step, item)
         return _row(found[0]) if found else None
 
     def add(
         self, event: str, step: str, item: int, state: IntEnum, source: str, body: bytes, kept: float | None = None
     ) -> bool:
-        """Adds a row. False if it is there already. ``kept``: seconds until it may be deleted."""
+        """Inserts a row that expires after ``kept`` seconds. Returns False if it exists already."""
         now = time.time()
         expires = None if kept is None else now + kept
         return bool(self._change(_ADD, self._queue, event, expires, step, item, state, source, body, now))
 
     def finish(self, event: str, step: str, item: int, state: StepState, source: str, body: bytes) -> bool:
-        """Adds the result of a step. False if it is there already, or if the flow has ended meanwhile: another event
-        may have run it on, or somebody has cancelled it."""
+        """Checkpoints a step. Returns False if the step has a result already, or if the flow has ended meanwhile."""
         key = self._queue, event
         added = self._change(_ADD_IF_ALIVE, *key, step, item, state, source, body, time.time(), *key)
         return bool(added or self._change(_FINISH, state, body, time.time(), *key, step, item))
 
     def items(self, event: str, step: str, first: int, most: int) -> list[int]:
-        """Which items of a step are there, from ``first`` on."""
+        """Returns the numbers of a step's stored items, from ``first`` on."""
         return [item for (item,) in self._rows(_ITEMS, self._queue, event, step, first, most)]
 
     def last_item(self, event: str, step: str, source: str) -> tuple[int, bool]:
-        """The highest number of a step's items, and whether one of them has this ``source``."""
+        """Returns the number of a step's last item, and whether any of its items has this ``source``."""
         ((last, found),) = self._rows(_LAST_ITEM, source, self._queue, event, step)
         return int(last or 0), bool(found)
 
     def count_items(self, event: str, step: str) -> int:
-        """How many items of a step are there."""
         ((number,),) = self._rows(_COUNT_ITEMS, self._queue, event, step)
         return int(number)
 
     def latest_steps(self, event: str, most: int, most_bytes: int) -> list[Row]:
-        """The steps that have ended or begun last, without their items. ``most_bytes``: of each result."""
+        """Returns the most recent steps, oldest first and without their items. Results are cut to ``max_bytes``."""
         return [_row(columns) for columns in self._rows(_LATEST, most_bytes, self._queue, event, most)][::-1]
 
     def items_by_state(self, event: str) -> list[Items]:
-        """How many items each step has."""
+        """Returns a summary of the event's items for each step and state."""
         return [Items(*columns) for columns in self._rows(_ITEMS_BY_STATE, self._queue, event)]
 
     def forget_steps(self, event: str) -> None:
@@ -189,7 +187,7 @@ class Results:
         self._change(f"DELETE FROM results WHERE {_EVENT} AND step <> ''", self._queue, event)  # noqa: S608
 
     def forget_failure(self, event: str, step: str) -> None:
-        """What has failed of this step can run again."""
+        """Deletes a step's checkpoint and its failed items, so that they run again."""
         self._change(_FORGET_FAILURE, self._queue, event, step)
 
     # The event's own row
@@ -203,8 +201,8 @@ class Results:
         kept: float = LONGEST,
         unless_ended: bool = False,
     ) -> None:
-        """Writes it. ``kept``: seconds until everything about the event may be deleted. ``unless_ended``: not if the
-        flow has ended: its event may have come twice, and the other was faster."""
+        """Writes the event's own row. All rows of the event expire after ``kept`` seconds. With ``unless_ended``, an
+        ended flow is left unchanged, because a duplicate of its event may have finished first."""
         statement = _SET_UNLESS_ENDED if unless_ended else _SET_OWN
         if not self._write_own(statement, event, state, source, body, kept):
             self.add(event, "", 0, state, source, body, kept)
@@ -215,12 +213,11 @@ class Results:
             self.add(event, "", 0, ResultState.BURIED, "", reason, kept)
 
     def set_mine(self, event: str, runner: str, state: FlowState, source: str, body: bytes) -> bool:
-        """As ``set_own``, for the event that runs the flow. False if that is another one by now, or if the flow has
-        ended."""
+        """Writes a flow's row for the event ``runner``. Returns False if another event runs it, or it has ended."""
         return self._write_own(_SET_MINE, event, state, source, body, LONGEST, runner, state, body)
 
     def change_own(self, event: str, before: FlowState, after: FlowState, body: bytes, kept: float) -> bool:
-        """Changes the state. False if it was not ``before``."""
+        """Changes a flow's state. Returns False if the state was not ``before``."""
         return self._write_own(_CHANGE_OWN, event, after, "", body, kept, before)
 
     def _write_own(
@@ -230,32 +227,32 @@ class Results:
         return bool(self._change(statement, state, source, body, now, now + kept, self._queue, event, *more))
 
     def claim(self, event: str, runner: str) -> bool:
-        """The flow runs from now on, by this event. False if it is for another one, or has ended. A dead flow is for
-        whoever comes."""
+        """Marks the flow as running. Returns False if it has ended, or belongs to another event than ``runner``. Any
+        event may claim a dead flow."""
         return bool(self._change(_CLAIM, runner, time.time(), self._queue, event, runner))
 
     def wake(self, event: str, runner: str) -> bool:
-        """Notes who is to run a flow that waits. False if it does not wait, or if somebody has woken it."""
+        """Assigns a waiting flow to the event ``runner``. Returns False if it is not waiting, or is woken already."""
         return bool(self._change(_WAKE, runner, self._queue, event, runner))
 
     # Many events
 
     def has_any(self) -> bool:
-        """Whether anything is remembered of an event in this queue."""
+        """Returns whether the queue has any rows."""
         return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
     def flows(self, state: FlowState, most: int) -> list[tuple[str, Row]]:
-        """The flows that are in this state, by the ids of their events. Those that are longest in it come first."""
+        """Returns the ids and rows of the flows in this state, starting with the one that entered it first."""
         found = self._rows(_FLOWS, self._queue, state, most)
         return [(str(event), _row(columns)) for event, *columns in found]
 
     def beginning_with(self, text: str, most: int) -> list[str]:
-        """The ids of flows that have not ended."""
+        """Returns the ids that begin with ``text``, of flows that have not ended."""
         found = self._rows(_BEGINNING, self._queue, len(text), text, most)
         return [str(event) for (event,) in found]
 
     def copy_to(self, other: "Results") -> Iterator[str]:
-        """Adds all rows to those of another broker, and yields the ids of their events. Rows that are there stay."""
+        """Copies the queue's rows to another table, and yields the ids of their events. Existing rows are kept."""
         event = ""
         while found := self._rows(_FIRST, self._queue, event):
             event = str(found[0][0])
@@ -271,14 +268,14 @@ class Results:
             self._change(f"DELETE FROM results WHERE queue = %s AND event IN ({marks})", self._queue, *some)  # noqa: S608
 
     def forget_flows(self, *states: FlowState) -> int:
-        """Deletes all rows of the flows in these states. Returns how many of them had no event."""
+        """Deletes the flows in these states. Returns how many were waiting, and therefore had no event."""
         found = counts(self.table, [self._queue], [FlowState.WAITING]) if FlowState.WAITING in states else {}
         for state in states:
             self._change(_FORGET_FLOWS, self._queue, self._queue, state)
         return found.get(self._queue, {}).get(FlowState.WAITING, 0)
 
     def clean(self) -> None:
-        """Deletes, once a minute, what has been kept long enough, in all queues."""
+        """Deletes the expired rows of all queues, at most once a minute."""
         now, kind = time.monotonic(), type(self.table)
         if now - _cleaned.get(kind, float("-inf")) > CLEANED_EVERY:
             _cleaned[kind] = now
@@ -293,7 +290,7 @@ class Results:
 
 
 def counts(table: ResultsTable, queues: Sequence[str], states: Sequence[FlowState]) -> dict[str, dict[int, int]]:
-    """How many flows of these queues are in each of these states."""
+    """Returns the number of flows by queue and state."""
     found: dict[str, dict[int, int]] = {}
     for first in range(0, len(queues), TOGETHER):
         some = queues[first : first + TOGETHER]
@@ -314,7 +311,8 @@ def _row(columns: Sequence[object]) -> Row:
 
 
 def results_beside(broker: Broker, queue: str) -> Results | None:
-    """Those of the events of this broker's queue. None if there is no database for them."""
+    """Returns a queue's rows in this broker, or else in the application's database. None if neither can store
+    them."""
     table = broker.results
     if table is None and (database := current().database) is not None:
         table = database.results(None)
@@ -322,7 +320,7 @@ def results_beside(broker: Broker, queue: str) -> Results | None:
 
 
 def results_of(broker: Broker, queue: str) -> Results:
-    """As ``results_beside``. Raises Unsupported if there is no database for them."""
+    """Returns ``results_beside``, and raises Unsupported instead of returning None."""
     found = results_beside(broker, queue)
     if found is None:
         raise Unsupported(
@@ -333,5 +331,5 @@ def results_of(broker: Broker, queue: str) -> Results:
 
 
 def results(queue: str) -> Results:
-    """Those of the broker in force. Raises Unsupported if there is no database for them."""
+    """Returns ``results_of`` the current broker."""
     return results_of(broker(), queue)
