@@ -6,9 +6,9 @@ from typing import Final
 
 from .errors import SettingsError
 
-REQUEST_SECONDS: Final = 5.0  # for a request to arrive, and for its answer to leave
-REQUEST_BYTES: Final = 4096
-MOST_CONNECTIONS: Final = 32
+REQUEST_TIMEOUT: Final = 5.0  # for a request to arrive, and for its answer to leave
+MAX_REQUEST_BYTES: Final = 4096
+MAX_CONNECTIONS: Final = 32
 
 STATUSES: Final = {200: "OK", 404: "Not Found", 503: "Service Unavailable"}
 
@@ -23,11 +23,11 @@ async def serve(
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        if len(open_now) >= MOST_CONNECTIONS:  # so idle connections cannot keep a probe out
+        if len(open_now) >= MAX_CONNECTIONS:  # so idle connections cannot keep a probe out
             next(iter(open_now)).cancel()
         open_now[task] = None
         try:
-            async with asyncio.timeout(REQUEST_SECONDS):
+            async with asyncio.timeout(REQUEST_TIMEOUT):
                 request = await reader.readuntil(b"\r\n\r\n")
             known = request.startswith((f"GET {path} ".encode(), f"HEAD {path} ".encode()))
             status, text = await page() if known else (404, f"ask for {path}\n")
@@ -36,7 +36,7 @@ async def serve(
                 f"HTTP/1.1 {status} {STATUSES[status]}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
                 "Connection: close\r\n\r\n"
             )
-            async with asyncio.timeout(REQUEST_SECONDS):
+            async with asyncio.timeout(REQUEST_TIMEOUT):
                 writer.write(head.encode() + (b"" if request.startswith(b"HEAD") else body))
                 await writer.drain()
         except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, asyncio.CancelledError):
@@ -46,6 +46,6 @@ async def serve(
             writer.close()
 
     try:
-        return await asyncio.start_server(answer, *address, limit=REQUEST_BYTES)
+        return await asyncio.start_server(answer, *address, limit=MAX_REQUEST_BYTES)
     except OSError as error:
         raise SettingsError(f"cannot listen at {address[0]}:{address[1]}: {error.strerror}") from error

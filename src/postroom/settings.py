@@ -61,7 +61,7 @@ SETTINGS = tuple(
 )
 """The names of the settings that the application, environment variables and flags can set."""
 
-SHORTEST_SECRET = 32
+MIN_SECRET_LENGTH = 32
 
 
 def names_database(broker: str) -> bool:
@@ -70,10 +70,10 @@ def names_database(broker: str) -> bool:
 
 
 def _secret(value: object, source: str) -> str:
-    if not isinstance(value, str) or len(value) < SHORTEST_SECRET:
+    if not isinstance(value, str) or len(value) < MIN_SECRET_LENGTH:
         raise SettingsError(
-            f"live_secret from {source} must be a text of {SHORTEST_SECRET} characters or more that nobody can guess:"
-            " python -c 'import secrets; print(secrets.token_urlsafe(32))' prints one"
+            f"live_secret from {source} must be a text of {MIN_SECRET_LENGTH} characters or more that nobody can"
+            " guess: python -c 'import secrets; print(secrets.token_urlsafe(32))' prints one"
         )
     return value
 

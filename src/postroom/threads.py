@@ -192,66 +192,66 @@ class ServiceThread(Generic[T]):
         self._work = work
         self._end = end
         # By process id. A forked child keeps its parent's entry, which it must neither use nor garbage-collect.
-        self._lives: dict[int, _Life[T]] = {}
+        self._states: dict[int, _ProcessState[T]] = {}
 
     def put(self, item: T) -> None:
         """Queues an item without waiting. During interpreter shutdown, the work is done on the calling thread."""
         pid = os.getpid()
-        life = self._lives.get(pid) or self._lives.setdefault(pid, _Life())
-        life.waiting.put(item)
-        if not life.runs:
-            self._start(life)
+        state = self._states.get(pid) or self._states.setdefault(pid, _ProcessState())
+        state.waiting.put(item)
+        if not state.runs:
+            self._start(state)
 
     def waiting(self) -> bool:
         """Returns whether more items are queued. Only ``work`` may call this."""
-        return not self._lives[os.getpid()].waiting.empty()
+        return not self._states[os.getpid()].waiting.empty()
 
     def close(self, seconds: float) -> None:
         """Stops the thread after the queued items, and waits up to ``seconds`` for that."""
-        life = self._lives.get(os.getpid())
-        if life is not None and (life.runs or not life.waiting.empty()):
+        state = self._states.get(os.getpid())
+        if state is not None and (state.runs or not state.waiting.empty()):
             ended = gate()
-            life.waiting.put(_End(ended))
-            if not life.runs:
-                self._start(life)
+            state.waiting.put(_End(ended))
+            if not state.runs:
+                self._start(state)
             ended.wait(seconds)
 
-    def _start(self, life: "_Life[T]") -> None:
+    def _start(self, state: "_ProcessState[T]") -> None:
         begun: SimpleQueue[None] = SimpleQueue()
         try:
-            serve(lambda: self._run(life, begun), self._name)
+            serve(lambda: self._run(state, begun), self._name)
         except RuntimeError:
-            life.waiting.put(_End(_ThreadGate()))
-            self._run(life, begun)
+            state.waiting.put(_End(_ThreadGate()))
+            self._run(state, begun)
         with suppress(Empty):  # until it runs, every further item would start one more thread
             begun.get(timeout=1.0)
 
-    def _run(self, life: "_Life[T]", begun: "SimpleQueue[None]") -> None:
-        while not life.waiting.empty() and life.role.acquire(blocking=False):  # or another thread has begun already
+    def _run(self, state: "_ProcessState[T]", begun: "SimpleQueue[None]") -> None:
+        while not state.waiting.empty() and state.role.acquire(blocking=False):  # or another thread has begun already
             try:
-                life.runs = True
+                state.runs = True
                 begun.put(None)
-                while self._turn(life):
+                while self._turn(state):
                     pass
             finally:
-                life.runs = False
-                life.role.release()
+                state.runs = False
+                state.role.release()
         begun.put(None)
 
-    def _turn(self, life: "_Life[T]") -> bool:
+    def _turn(self, state: "_ProcessState[T]") -> bool:
         """Waits for items and passes them to ``work``. Returns False if the thread is to stop."""
         try:
-            item = life.waiting.get(timeout=self._idle)
+            item = state.waiting.get(timeout=self._idle)
         except Empty:
             self._end()
-            item = life.waiting.get()
+            item = state.waiting.get()
         items: list[T] = []
         while not isinstance(item, _End):
             items.append(item)
-            if life.waiting.empty():
+            if state.waiting.empty():
                 self._work(items)
                 return True
-            item = life.waiting.get()
+            item = state.waiting.get()
         if items:
             self._work(items)
         self._end()
@@ -259,7 +259,7 @@ class ServiceThread(Generic[T]):
         return False
 
 
-class _Life(Generic[T]):
+class _ProcessState(Generic[T]):
     """The state of a ``ServiceThread`` in one process. Only the thread that holds ``role`` writes ``runs``."""
 
     def __init__(self) -> None:

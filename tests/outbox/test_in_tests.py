@@ -10,7 +10,7 @@ import pytest
 
 from postroom import Queue, configure, queue_json_publish
 from postroom.errors import OutboxError
-from postroom.outbox.database import PATIENCE
+from postroom.outbox.database import DELETE_TIMEOUT
 from postroom.outbox.dialect import schema
 from postroom.runtime import runtime
 from postroom.testing.room import Room, open_room
@@ -124,7 +124,7 @@ def test_a_session_that_has_begun_to_write_again_is_not_waited_for(
     queue_json_publish(jobs, 2, connection=session)  # from here on SQLite lets nobody else write
     began = time.monotonic()
     assert postroom.published(jobs) == [1]
-    assert time.monotonic() - began < PATIENCE / 2
+    assert time.monotonic() - began < DELETE_TIMEOUT / 2
     session.commit()
     assert postroom.published(jobs) == [1, 2], "each once"
     assert session.execute("SELECT COUNT(*) FROM postroom_outbox").fetchone() == (0,)

@@ -16,7 +16,7 @@ from postroom.errors import PostroomError, UnknownQueue, WrongPayload
 from postroom.queues import middleware
 from postroom.runtime import runtime
 from postroom.wire import headers as h
-from postroom.wire.message import MOST_HEADERS, Message
+from postroom.wire.message import MAX_HEADERS_BYTES, Message
 
 
 @dataclass
@@ -133,9 +133,9 @@ def test_delays(invites: Queue[Invite], sent: Sent, delay: Any) -> None:
         {"a": ["x"]},
         {"CC": "another"},
         {"BCC": "another"},
-        {f"n{n}": "x" * 8000 for n in range(1 + MOST_HEADERS // 8000)},
-        {f"n{n}": "é" * 4000 for n in range(1 + MOST_HEADERS // 8000)},
-        {f"n{n}": 1 for n in range(MOST_HEADERS // 10)},
+        {f"n{n}": "x" * 8000 for n in range(1 + MAX_HEADERS_BYTES // 8000)},
+        {f"n{n}": "é" * 4000 for n in range(1 + MAX_HEADERS_BYTES // 8000)},
+        {f"n{n}": 1 for n in range(MAX_HEADERS_BYTES // 10)},
         "tenant",
     ],
 )

@@ -31,7 +31,7 @@ from .conftest import opened
 @pytest.fixture
 def its(broker: MemoryBroker, database: Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundRelay]:
     """A background relay whose databases are all the one."""
-    monkeypatch.setattr(background_relay, "IDLE", 0.1)
+    monkeypatch.setattr(background_relay, "IDLE_TIMEOUT", 0.1)
     courier_ = BackgroundRelay(lambda name: opened(database))
     yield courier_
     courier_.finish(PATIENCE)
@@ -49,7 +49,7 @@ def mended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
             mended.wait(2 * PATIENCE)
             raise NotPublished("not confirmed", [message.id for message in messages])
         if queue == "slow":
-            mended.wait(0.6 * background_relay.STUCK)
+            mended.wait(0.6 * background_relay.STUCK_AFTER)
         publish(its, queue, messages, delay, timeout)
 
     monkeypatch.setattr(MemoryBroker, "publish", hesitate)
@@ -103,7 +103,7 @@ def test_a_lock_that_is_held_for_long_keeps_no_other(
 def test_all_of_two_threads_leaves_once_and_in_order(
     its: BackgroundRelay, broker: MemoryBroker, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background_relay, "STUCK", 0.0)
+    monkeypatch.setattr(background_relay, "STUCK_AFTER", 0.0)
     for number in range(200):
         commit(its, session, f"other{number % 3}")
         commit(its, session, "jobs", number=number)
@@ -115,7 +115,7 @@ def test_all_of_two_threads_leaves_once_and_in_order(
 def test_nothing_is_left_that_comes_when_the_thread_ends(
     its: BackgroundRelay, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(background_relay, "IDLE", 0.02)
+    monkeypatch.setattr(background_relay, "IDLE_TIMEOUT", 0.02)
     for _ in range(10):
         with its._changed:  # so its thread has waited long enough, but cannot go on yet
             commit(its, session, "jobs")

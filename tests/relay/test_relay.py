@@ -60,8 +60,8 @@ def source(database: Server) -> Source:
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """What takes its time takes little of it."""
-    monkeypatch.setattr(relay, "REPLICA", 0.1)
-    monkeypatch.setattr(relay, "AT_END", 0.2)
+    monkeypatch.setattr(relay, "REPLICA_INTERVAL", 0.1)
+    monkeypatch.setattr(relay, "SHUTDOWN_TIMEOUT", 0.2)
 
 
 def bodies(broker: MemoryBroker, queue: str) -> list[bytes]:

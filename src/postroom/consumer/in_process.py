@@ -10,7 +10,7 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from postroom.child_processes import handle_signal
-from postroom.executor.executor import declare, see_to_unused_outbox
+from postroom.executor.executor import declare, drain_unused_outbox
 from postroom.executor.protocol import Start
 from postroom.runtime.runtime import connect
 
@@ -40,7 +40,7 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
     wait(consumer.open(serving))
-    see_to_unused_outbox()
+    drain_unused_outbox()
     schedules, metrics = Schedules(broker), MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
     writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)

@@ -99,7 +99,7 @@ class WorkerTasks:
             attempt = Attempt(runner.name, (item,), events, payload, runner.clock, lambda: None)
             returned = await runner.call(attempt)
             if item.headers and h.awaits_result(item.headers):
-                reply = await asyncio.to_thread(runner.hand_on, attempt, returned)
+                reply = await asyncio.to_thread(runner.deliver_result, attempt, returned)
         except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
             error = raised
         why = slot.disarm()

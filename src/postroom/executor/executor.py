@@ -27,7 +27,7 @@ from postroom.wire import event
 
 from . import burial, worker_log
 from .consume import consume_batch, consume_one
-from .own_thread import OwnThread, or_end
+from .own_thread import OwnThread, exit_on_error
 from .protocol import (
     PROTOCOL,
     READ_AT_ONCE,
@@ -56,14 +56,14 @@ from .protocol import (
     Work,
     sender,
 )
-from .report import LONGEST, Report
+from .report import FLUSH_INTERVAL, Report
 from .runner import QueueRunner
 from .slot import Slot
 
 if TYPE_CHECKING:
     from .async_worker import LoopThread, WorkerTasks
 
-LONGEST_PROGRESS: Final = 100  # characters
+MAX_PROGRESS_LENGTH: Final = 100  # characters
 
 
 def main(sock_fd: int, scoreboard_fd: int) -> None:
@@ -99,19 +99,21 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     log.running = workers.running
     handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
     workers.start()
-    see_to_unused_outbox()
+    drain_unused_outbox()
     send(Ready())
     if workers.on_main_thread is None:
-        or_end(workers.read, inbox)
+        exit_on_error(workers.read, inbox)
     else:
-        reader = threading.Thread(target=or_end, args=(workers.read, inbox), name="postroom-reader", daemon=True)
+        reader = threading.Thread(
+            target=exit_on_error, args=(workers.read, inbox), name="postroom-reader", daemon=True
+        )
         reader.start()
-        or_end(workers.on_main_thread.work)
+        exit_on_error(workers.on_main_thread.work)
         reader.join()
     workers.finish()
 
 
-def see_to_unused_outbox() -> None:
+def drain_unused_outbox() -> None:
     """Starts publishing leftover rows of the outbox if its database may be the broker too, which has no relay."""
     configured = settings()
     if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
@@ -290,7 +292,7 @@ class Workers:
     def start(self) -> None:
         for threads in self._threads:
             threads.start()
-        threading.Thread(target=or_end, args=(self._report,), name="postroom-report", daemon=True).start()
+        threading.Thread(target=exit_on_error, args=(self._report,), name="postroom-report", daemon=True).start()
         event.listen_to_progress(self._note_progress)
         if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
@@ -299,7 +301,7 @@ class Workers:
         """Sends buffered outcomes and progress reports to the consumer, 50 ms after the first one was buffered."""
         while True:
             self._waiting.get()
-            time.sleep(LONGEST)
+            time.sleep(FLUSH_INTERVAL)
             for report in self._reports:
                 report.flush()
             events = []
@@ -356,7 +358,7 @@ class Workers:
 
 def _short(text: str) -> str:
     """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
-    short = text if len(text) <= LONGEST_PROGRESS else text[: LONGEST_PROGRESS - 1] + "…"
+    short = text if len(text) <= MAX_PROGRESS_LENGTH else text[: MAX_PROGRESS_LENGTH - 1] + "…"
     return short.encode("utf-8", "backslashreplace").decode()
 
 

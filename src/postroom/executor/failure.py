@@ -58,10 +58,8 @@ def failure(
             kind is FailureKind.RETRY and rule.max_attempts is not None
         )
         trace = exception_text.of_worker(error) if traced else ""
-        rules_of_its_own = rule.max_attempts, rule.backoff
-        failed = Failed(
-            kind, text, trace, after, seconds, *rules_of_its_own, checkpointed, queue=queue, places=[place]
-        )
+        overrides = rule.max_attempts, rule.backoff
+        failed = Failed(kind, text, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
         failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
         return failed
     except BaseException as broken:  # noqa: BLE001 - see above

@@ -9,7 +9,7 @@ import threading
 from types import TracebackType
 from typing import Final
 
-MOST_LINKED: Final = 100  # exceptions of a chain or a group that are examined
+MAX_LINKED: Final = 100  # exceptions of a chain or a group that are examined
 _RAISE: Final = bytes([dis.opmap["RAISE_VARARGS"]])  # the instruction of a raise statement
 
 # Python functions that refuse another thread: their module and name, and the type that they raise.
@@ -36,7 +36,7 @@ def needs_main_thread(error: BaseException) -> bool:
             return True
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         cause = each.__cause__ or each.__context__
-        linked += [*members, *([] if cause is None else [cause])][: MOST_LINKED - len(linked)]
+        linked += [*members, *([] if cause is None else [cause])][: MAX_LINKED - len(linked)]
     return False
 
 

@@ -22,7 +22,7 @@ class OwnThread:
     def __init__(self, name: str) -> None:
         self._work: SimpleQueue[Callable[[], object]] = SimpleQueue()
         run = copy_context().run
-        threading.Thread(target=run, args=(or_end, self._run), name=name, daemon=True).start()
+        threading.Thread(target=run, args=(exit_on_error, self._run), name=name, daemon=True).start()
 
     def _run(self) -> None:
         while True:
@@ -41,7 +41,7 @@ class OwnThread:
         return outcome.result()
 
 
-def or_end(work: Callable[..., None], *arguments: object) -> None:
+def exit_on_error(work: Callable[..., None], *arguments: object) -> None:
     """Calls ``work``, and exits the process if it raises. The consumer recovers from a dead executor, but would not
     notice a dead thread."""
     try:

@@ -10,9 +10,9 @@ from .memory import peak
 from .protocol import FINISHED, Done, Failed, Item, Scoreboard
 from .runner import QueueRunner
 
-MOST_TOGETHER: Final = 100  # events that are reported in one message
-SLOW: Final = 0.005  # seconds of run time from which an outcome is sent at once
-LONGEST: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
+MAX_BUFFERED: Final = 100  # events that are reported in one message
+SLOW_EVENT: Final = 0.005  # seconds of run time from which an outcome is sent at once
+FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
 
 
 class Report:
@@ -66,13 +66,13 @@ class Report:
     def done(self, places: list[int], seconds: float, idle: bool) -> None:
         """Reports successes that are already marked on the scoreboard. They are sent at once if they took over 5 ms
         or no other event waits (``idle``), and are otherwise buffered."""
-        slow = seconds >= SLOW
+        slow = seconds >= SLOW_EVENT
         with self._lock:
             if slow:  # alone, so that the log can say how long it took
                 self._flush()
             self._places += places
             self._seconds += seconds
-            if slow or idle or len(self._places) >= MOST_TOGETHER:
+            if slow or idle or len(self._places) >= MAX_BUFFERED:
                 self._flush()
             elif self.waiting.empty():
                 self.waiting.put(None)

@@ -71,14 +71,14 @@ class QueueRunner:
         attempt = Attempt(self.name, (item,), (event_of(self.name, item),), payload, self.clock, restart_time_limit)
         running.set(attempt)
         returned = self.handler(attempt)
-        return self.hand_on(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
+        return self.deliver_result(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
 
     def call(self, attempt: Attempt) -> Any:
         """Makes this the running attempt of the current context, and calls the handler."""
         running.set(attempt)
         return self.handler(attempt)
 
-    def hand_on(self, attempt: Attempt, returned: Any) -> bytes | None:
+    def deliver_result(self, attempt: Attempt, returned: Any) -> bytes | None:
         """Passes an awaited result to the extensions. Returns the reply if the event is a request."""
         if attempt.result_deferred:
             return None

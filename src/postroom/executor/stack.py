@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     import asyncio
 
-MOST_FRAMES: Final = 20
+MAX_FRAMES: Final = 20
 
 _OURS = os.path.dirname(__file__)  # noqa: PTH120
 
@@ -37,6 +37,6 @@ def _awaited(coroutine: Any) -> Iterator[FrameType]:
 
 def _text(frames: list[FrameType]) -> str:
     """Formats frames, given innermost first. The executor's own frames and their callers are left out."""
-    of_worker = takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MOST_FRAMES])
+    of_worker = takewhile(lambda frame: not frame.f_code.co_filename.startswith(_OURS), frames[:MAX_FRAMES])
     lines = [(frame, frame.f_lineno) for frame in of_worker]
     return "".join(traceback.StackSummary.extract(reversed(lines)).format())

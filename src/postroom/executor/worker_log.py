@@ -68,7 +68,7 @@ class WorkerLog(logging.StreamHandler[Any]):
         _silence_default_of_django()
         logging.captureWarnings(True)
         if threading.excepthook is threading.__excepthook__:
-            threading.excepthook = _log_end_of_thread
+            threading.excepthook = _log_thread_exception
         if root.level == logging.WARNING:
             for logger in list(root.manager.loggerDict.values()):
                 if isinstance(logger, logging.Logger) and _writes(logger) and logger.level == logging.NOTSET:
@@ -148,7 +148,7 @@ def _silence_default_of_django() -> None:
             logger.removeHandler(handler)
 
 
-def _log_end_of_thread(ended: threading.ExceptHookArgs) -> None:
+def _log_thread_exception(ended: threading.ExceptHookArgs) -> None:
     if ended.exc_type is SystemExit:
         return
     name = "a thread" if ended.thread is None else f"thread {ended.thread.name}"

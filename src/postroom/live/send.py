@@ -8,7 +8,7 @@ from typing import Any, Final
 from postroom.errors import PostroomError, WrongPayload
 from postroom.publish.publish import refuse_on_a_loop, send
 from postroom.wire.codec import Codec
-from postroom.wire.message import LONGEST_TEXT, Headers, Message, check_id, new_id
+from postroom.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"
@@ -85,7 +85,7 @@ def message_of(event: Any, to: str | Iterable[str], key: str | None = None, even
     audiences = [to] if isinstance(to, str) else list(dict.fromkeys(to))
     check_audiences(audiences)
     headers: Headers = {TO: " ".join(audiences)}
-    if len(str(headers[TO]).encode()) > LONGEST_TEXT:
+    if len(str(headers[TO]).encode()) > MAX_HEADER_TEXT_BYTES:
         raise PostroomError(
             f"a live event to {len(audiences)} audiences, whose names take more than 8 KiB: send it to one audience"
             " that all of them listen to"

@@ -136,7 +136,7 @@ def _beginning(row: Row | None) -> str:
 
 def _failed(step: Step, row: Row) -> Step:
     failure = msgspec.json.decode(row.body, type=Failure)
-    return structs.replace(step, error=failure.said, traceback=failure.traceback)
+    return structs.replace(step, error=failure.summary, traceback=failure.traceback)
 
 
 def _event(broker: Broker, queue: str, event: str) -> Event | None:

@@ -24,24 +24,24 @@ from postroom.threads import sleep
 from .dialect import NOW, OUTBOX, RELAY, Dialect, schema
 from .rows import Row, place_of, row
 
-PATIENCE = 60.0
+DELETE_TIMEOUT = 60.0
 """Seconds for which the deletion of published rows waits for other transactions on SQLite."""
 
-LOCK_PATIENCE = 3600
+LOCK_TIMEOUT = 3600
 """Seconds to wait for a queue's lock on MariaDB and MySQL."""
 
-AGAIN = 0.01
+LOCK_RETRY_INTERVAL = 0.01
 
 SUFFIX = "-postroom-lock"
 """Appended to the path of an SQLite database to name its lock file."""
 
-BEAT = 5.0
+HEARTBEAT_INTERVAL = 5.0
 """Seconds between two heartbeats of a relay."""
 
-GONE = 30.0
+HEARTBEAT_TIMEOUT = 30.0
 """Seconds without a heartbeat after which a relay counts as dead."""
 
-MOST_BYTES = 16 << 20
+MAX_WINDOW_BYTES = 16 << 20
 """No further row is read once the bodies in a window have this size."""
 
 _BEGIN = """
@@ -93,7 +93,7 @@ class Database:
 
     def __init__(self, name: str, connection: Any, dialect: Dialect, close: Callable[[], None]) -> None:
         self.name = name
-        self.patience = PATIENCE
+        self.delete_timeout = DELETE_TIMEOUT
         self._close = close
         self._connection = connection
         self.dialect = dialect
@@ -171,20 +171,20 @@ class Database:
             return self._locked_by_name(queue, wait, silence)
         return self._locked_by_file(queue, wait)
 
-    def oldest(self, queue: str, most: int) -> list[Row]:
+    def oldest(self, queue: str, limit: int) -> list[Row]:
         """Returns the queue's first rows in order: up to ``limit``, and no more once they reach
         ``MAX_WINDOW_BYTES``."""
         mark = self.dialect.mark
-        sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {most}"  # noqa: S608
+        sizes = f"SELECT id, LENGTH(body) AS size FROM {OUTBOX} WHERE queue = {mark} ORDER BY id LIMIT {limit}"  # noqa: S608
         sums = f"SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM ({sizes}) AS sizes"  # noqa: S608
-        ((last,),) = self.do(f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MOST_BYTES}", [queue])  # noqa: S608
+        ((last,),) = self.do(f"SELECT MAX(id) FROM ({sums}) AS sums WHERE earlier < {MAX_WINDOW_BYTES}", [queue])  # noqa: S608
         if last is None:
             return []
         # A row gets its id at the insert but becomes visible at the commit, so a lower id may still appear. It is
         # then from another session, because the rows of one session appear in order.
         rows = self.do(
             f"SELECT id, queue, published, meta, body FROM {OUTBOX} "  # noqa: S608
-            f"WHERE queue = {mark} AND id <= {mark} ORDER BY id LIMIT {most}",
+            f"WHERE queue = {mark} AND id <= {mark} ORDER BY id LIMIT {limit}",
             [queue, last],
         )
         return [row(columns) for columns in rows]
@@ -199,7 +199,7 @@ class Database:
             return
         # This waits even for a long transaction, because the rows would otherwise be published again.
         before = self.one("PRAGMA busy_timeout")
-        self.do(f"PRAGMA busy_timeout = {self.patience * 1000:.0f}")
+        self.do(f"PRAGMA busy_timeout = {self.delete_timeout * 1000:.0f}")
         try:
             self.do(deletion)
         finally:
@@ -228,7 +228,7 @@ class Database:
     def _seen(self) -> str:
         # A heartbeat far in the future does not count either: the clock was set back.
         now = NOW[self.dialect.vendor]
-        return f"(seen BETWEEN {now} - {GONE} AND {now} + {GONE})"
+        return f"(seen BETWEEN {now} - {HEARTBEAT_TIMEOUT} AND {now} + {HEARTBEAT_TIMEOUT})"
 
     # Locks --------------------------------------------------------------------------------------------
 
@@ -255,7 +255,7 @@ class Database:
         # The server compares names without regard to case, so queues that differ only in case share a lock.
         database = hashlib.md5(str(self.one("SELECT DATABASE()")).encode(), usedforsecurity=False).hexdigest()
         name = f"'postroom:{database}{_lock_number(queue.lower()):x}'"
-        locked = self.one(f"SELECT GET_LOCK({name}, {LOCK_PATIENCE if wait else 0})")
+        locked = self.one(f"SELECT GET_LOCK({name}, {LOCK_TIMEOUT if wait else 0})")
         if locked is None or (wait and not locked):
             # NULL means that the wait was killed, and says nothing about the lock's holder.
             raise OutboxError(f"the outbox in database {self.name!r}: waited in vain for the lock of queue {queue!r}")
@@ -380,7 +380,7 @@ def _take(file: int, place: int, wait: bool) -> bool:
             # locks of different queues.
             if error.errno != errno.EDEADLK:
                 raise
-            sleep(AGAIN)
+            sleep(LOCK_RETRY_INTERVAL)
         else:
             return True
 

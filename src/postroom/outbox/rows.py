@@ -13,8 +13,8 @@ from postroom.wire.message import Headers, Message
 
 from .dialect import OUTBOX, Dialect
 
-MOST_ROWS = 200
-MOST_BYTES = 1 << 20
+MAX_INSERT_ROWS = 200
+MAX_INSERT_BYTES = 1 << 20
 """The limits of one INSERT. Servers limit a statement's size, and SQLite the number of its parameters."""
 
 
@@ -102,7 +102,7 @@ def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
     start = size = 0
     for end, message in enumerate(messages):
         size += len(message.body)
-        if end > start and (size > MOST_BYTES or end - start == MOST_ROWS):
+        if end > start and (size > MAX_INSERT_BYTES or end - start == MAX_INSERT_ROWS):
             yield messages[start:end]
             start, size = end, len(message.body)
     if start < len(messages):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 P = TypeVar("P")
 
-LONGEST_DELAY = 365 * 86400.0
+MAX_DELAY = 365 * 86400.0
 
 
 def queue_json_publish(
@@ -225,7 +225,7 @@ def seconds_of(queue: Queue[Any], delay: "float | timedelta", at: "datetime | No
 
 def _seconds(name: str, value: "float | timedelta", queue: Queue[Any]) -> float:
     seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
-    if not 0 <= seconds <= LONGEST_DELAY:
+    if not 0 <= seconds <= MAX_DELAY:
         raise PostroomError(
             f"{name} {value!r} for queue {queue.name!r}: give seconds or a timedelta, from 0 to a year"
         )

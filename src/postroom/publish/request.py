@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 P = TypeVar("P")
 
-LONGEST_WAIT = 86400.0
+MAX_REQUEST_TIMEOUT = 86400.0
 
 
 def queue_json_request(
@@ -43,9 +43,8 @@ def queue_json_request(
     """
     refuse_on_a_loop("queue_json_request", "aqueue_json_request")
     declared, message = _request(queue, payload, timeout, urgent, headers)
-    current().broker_for(
-        [message]
-    )  # first: a signal handler that publishes during the next import could not import it
+    # The broker comes first: a signal handler that publishes during the next import could not import it.
+    current().broker_for([message])
     from concurrent.futures import Future
 
     until = time.monotonic() + timeout
@@ -65,7 +64,7 @@ def queue_json_request(
         answered.wait(until - time.monotonic())
     finally:
         if not outcome:
-            _given_up.put(reply)
+            _abandoned.put(reply)
     if not outcome:
         raise _no_reply(declared.name, message, timeout)
     if isinstance(outcome[0], BaseException):
@@ -99,7 +98,7 @@ async def aqueue_json_request(
         raise _no_reply(declared.name, message, timeout) from None
     finally:
         if outcome is None:
-            _given_up.put(reply)
+            _abandoned.put(reply)
     return returned(declared.name, outcome)
 
 
@@ -116,14 +115,14 @@ def _cancel(replies: "list[Future[Reply]]") -> None:
         reply.cancel()
 
 
-_given_up: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", _cancel, lambda: None)
+_abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", _cancel, lambda: None)
 
 
 def _request(
     queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
 ) -> tuple[Queue[Any], Message]:
     declared = registry.queue(queue)
-    if not isinstance(timeout, int | float) or not 0 < timeout <= LONGEST_WAIT:
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
             f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"
         )

@@ -12,7 +12,7 @@ from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec, name_of
 
-from .declaring import Place, declares, expect, here, refuse
+from .declaring import SourceLine, declares, expect, here, refuse
 from .queue import Queue
 from .retry_rule import RetryRule, check_rules
 from .schedule_times import Missed, Schedule, Tick, schedule_of
@@ -20,7 +20,7 @@ from .worker import BatchWorker, Worker
 
 W = TypeVar("W", bound=Callable[..., Any])
 
-TIMEOUT = 300.0
+DEFAULT_TIMEOUT = 300.0
 
 
 class WorkerKind(StrEnum):
@@ -35,7 +35,7 @@ class WorkerKind(StrEnum):
 class Options(Struct, frozen=True, kw_only=True):
     """The options of ``assign_queue`` that say how a worker is run. A consumer gets them as MessagePack."""
 
-    timeout: float | None = TIMEOUT
+    timeout: float | None = DEFAULT_TIMEOUT
     concurrency: int = 1
     processes: int = 1
     dedicated: bool = False
@@ -60,7 +60,7 @@ class Assignment(Struct, frozen=True):
     kind: WorkerKind
     options: Options
     retry_rules: Mapping[type[Exception], RetryRule]
-    place: Place
+    place: SourceLine
     schedule: Schedule | None = None
     extensions: tuple[str, ...] = ()
     companions: tuple[str, ...] = ()
@@ -148,7 +148,7 @@ assign_queue = declares("assign_queue")(AssignQueue)
 
 
 def _assignment(
-    given: AssignQueue, target: Any, place: Place, extensions: tuple[str, ...], companions: tuple[str, ...]
+    given: AssignQueue, target: Any, place: SourceLine, extensions: tuple[str, ...], companions: tuple[str, ...]
 ) -> Assignment:
     kind = _kind(target)
     queue = _queue_for(given.queue, target, kind)
@@ -198,7 +198,7 @@ def _add(assignment: Assignment) -> None:
     name = assignment.queue.name
     assigned = current().registry.assignments
     known = assigned.get(name)
-    if known is not None and known.place.stands_beside(assignment.place):
+    if known is not None and known.place.conflicts_with(assignment.place):
         raise DeclarationError(
             f"queue {name!r} has a worker already, {known.where} at {known.place}; "
             f"{assignment.where} at {assignment.place} cannot be another"
@@ -263,7 +263,7 @@ def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[
     types of queue and worker differ."""
     wanted = _payload_type(target, kind)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
-    if known is None or (isinstance(queue, str) and not known.place.stands_beside(here())):
+    if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
         return Queue(str(queue), wanted)
     if known.payload is Any:
         known.codec = Codec(wanted)

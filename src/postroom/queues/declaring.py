@@ -16,7 +16,7 @@ from postroom.runtime.runtime import current
 _DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.")
 
 
-class Place(Struct, frozen=True, eq=False):
+class SourceLine(Struct, frozen=True, eq=False):
     """A source line of the application. ``module`` is None if the code was not run by an import."""
 
     file: str
@@ -26,7 +26,7 @@ class Place(Struct, frozen=True, eq=False):
     def __str__(self) -> str:
         return f"{self.file}:{self.line}"
 
-    def stands_beside(self, later: "Place") -> bool:
+    def conflicts_with(self, later: "SourceLine") -> bool:
         """Returns whether a ``later`` declaration of the same name conflicts with the one at this line. It does not
         if this line's import has failed, or if the same line runs again because its module is imported a second
         time."""
@@ -38,14 +38,14 @@ class Place(Struct, frozen=True, eq=False):
         return later.module is self.module or not same_line
 
 
-def here() -> Place:
+def here() -> SourceLine:
     """Returns the application's line that is making the current declaration."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARE):
         frame = frame.f_back
     module = sys.modules.get(frame.f_globals.get("__name__", ""))
     imported = module is not None and module.__dict__ is frame.f_globals
-    return Place(frame.f_code.co_filename, frame.f_lineno, module if imported else None)
+    return SourceLine(frame.f_code.co_filename, frame.f_lineno, module if imported else None)
 
 
 def expect(
@@ -87,7 +87,7 @@ def declares(what: str) -> Callable[[F], F]:
     return decorate
 
 
-def refuse(error: DeclarationError, place: Place) -> None:
+def refuse(error: DeclarationError, place: SourceLine) -> None:
     """Raises the error, or stores it if this process collects wrong declarations."""
     errors = current().registry.errors
     if errors is None:

@@ -8,8 +8,8 @@ from typing import Final
 
 from postroom.wire.headers import without_middle
 
-MOST_ERROR: Final = 1000
-MOST_TRACEBACK: Final = 16_384
+MAX_ERROR_LENGTH: Final = 1000
+MAX_TRACEBACK_LENGTH: Final = 16_384
 
 _OURS: Final = os.path.dirname(os.path.dirname(__file__))  # noqa: PTH120
 _AROUND_WORKERS: Final = tuple(
@@ -20,7 +20,7 @@ _AROUND_WORKERS: Final = tuple(
 def sentence(error: BaseException) -> str:
     """Returns the exception's name and its message, separated by a colon."""
     name, said = name_of(error), text(error)
-    return _cut(f"{name}: {said}" if said else name, MOST_ERROR)
+    return _cut(f"{name}: {said}" if said else name, MAX_ERROR_LENGTH)
 
 
 def name_of(error: BaseException) -> str:
@@ -34,7 +34,7 @@ def name_of(error: BaseException) -> str:
 def text(error: BaseException) -> str:
     """Returns the exception's message, or a placeholder if ``str`` raises."""
     try:
-        return _cut(str(error), MOST_ERROR)
+        return _cut(str(error), MAX_ERROR_LENGTH)
     except BaseException as broken:  # noqa: BLE001 - a __str__ of the user's may raise anything
         return f"(its text cannot be read: {type(broken).__name__})"
 
@@ -63,9 +63,9 @@ def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str]
         ]
         lines = ["Traceback (most recent call last):\n", *tracebacks.format_list(frames)]
         lines.append(f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})\n")
-    return _cut("".join(lines), MOST_TRACEBACK)
+    return _cut("".join(lines), MAX_TRACEBACK_LENGTH)
 
 
-def _cut(text: str, most: int) -> str:
+def _cut(text: str, limit: int) -> str:
     """Truncates a text in the middle, and escapes characters that UTF-8 cannot encode."""
-    return without_middle(text, most).encode("utf-8", "backslashreplace").decode()
+    return without_middle(text, limit).encode("utf-8", "backslashreplace").decode()

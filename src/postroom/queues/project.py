@@ -8,8 +8,8 @@ from typing import Final
 
 from . import registry
 
-MOST: Final = 100
-_OF_ALL: Final = {"postroom", "__main__", "sitecustomize", "usercustomize"}
+MAX_PACKAGES: Final = 100
+_IN_EVERY_PROJECT: Final = {"postroom", "__main__", "sitecustomize", "usercustomize"}
 _LIBRARY: Final = str(Path(os.__file__).parent)
 
 
@@ -22,15 +22,15 @@ def packages() -> list[str]:
     """
     workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
-    names = sorted((workers | own) - _OF_ALL)
-    return names if len(names) <= MOST else []
+    names = sorted((workers | own) - _IN_EVERY_PROJECT)
+    return names if len(names) <= MAX_PACKAGES else []
 
 
 def is_own(package: str) -> bool:
     """Whether this top-level package or module belongs to the application, and is imported."""
     workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     module = sys.modules.get(package)
-    return package not in _OF_ALL and module is not None and (package in workers or _is_own(module))
+    return package not in _IN_EVERY_PROJECT and module is not None and (package in workers or _is_own(module))
 
 
 def _is_own(module: ModuleType) -> bool:

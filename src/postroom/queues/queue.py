@@ -9,7 +9,7 @@ from msgspec import Struct
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec
-from postroom.wire.message import MOST_BODY
+from postroom.wire.message import MAX_BODY_BYTES
 
 from .declaring import declares, expect, here, refuse
 
@@ -18,7 +18,7 @@ P = TypeVar("P")
 STEPS_SUFFIX: Final = ".steps"
 """Appended to the name of a flow's queue to name the queue of its parallel steps."""
 
-LONGEST_KEY: Final = 255
+MAX_KEY_BYTES: Final = 255
 """Bytes in UTF-8. A longer key is replaced by its hash."""
 
 
@@ -132,7 +132,7 @@ class Queue(Generic[P]):
                 )
             declared = current().registry.queues
             known = declared.get(name)
-            if known is not None and known.place.stands_beside(self.place):
+            if known is not None and known.place.conflicts_with(self.place):
                 raise DeclarationError(
                     f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
                     "import the one Queue instead"
@@ -156,9 +156,9 @@ class Queue(Generic[P]):
                 setattr(self, option, value)
             expect(name, option, value, int, "a whole number", least=1)
         expect(name, "backoff", self.backoff, int | float, "seconds, such as 5", least=0)
-        if self.max_bytes > MOST_BODY:
+        if self.max_bytes > MAX_BODY_BYTES:
             raise DeclarationError(
-                f"queue {name!r}: max_bytes is {self.max_bytes}, and {MOST_BODY} is the most that every broker "
+                f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
                 "carries; publish a reference to what is large"
             )
         if self.upgrade is not None and not callable(self.upgrade):
@@ -258,7 +258,7 @@ class PayloadKey:
             )
         text = str(value)
         encoded = text.encode()
-        if len(encoded) <= LONGEST_KEY:
+        if len(encoded) <= MAX_KEY_BYTES:
             return text
         import hashlib  # seldom needed
 

@@ -12,9 +12,9 @@ from postroom.errors import DeclarationError
 
 Missed = Literal["latest", "all", "none"]
 
-MOST_MISSED: Final = 1000
+MAX_MISSED: Final = 1000
 """How many of the latest missed events are published with ``missed="all"``."""
-LATE: Final = 10.0
+MISSED_AFTER: Final = 10.0
 """Seconds after which an event that was not published counts as missed."""
 
 _INTERVAL: Final = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|h|d)")
@@ -58,7 +58,7 @@ class Schedule(Struct, frozen=True):
     def due(self, since: datetime, now: datetime) -> list[datetime]:
         """Returns the times after ``since``, up to ``now``, for which to publish an event. ``missed`` decides which
         of the overdue times are included."""
-        wanted = MOST_MISSED if self.missed == "all" else 1
+        wanted = MAX_MISSED if self.missed == "all" else 1
         window = timedelta(minutes=1)
         while True:  # in growing windows back from now, to avoid listing every time of a long outage
             start = max(since, now - window)
@@ -67,8 +67,8 @@ class Schedule(Struct, frozen=True):
                 break
             window *= 4
         if self.missed == "all":
-            return times[-MOST_MISSED:]
-        in_time = [time for time in times if (now - time).total_seconds() <= LATE]
+            return times[-MAX_MISSED:]
+        in_time = [time for time in times if (now - time).total_seconds() <= MISSED_AFTER]
         return in_time or ([] if self.missed == "none" else times[-1:])
 
     def _times(self, moment: datetime) -> Iterator[datetime]:

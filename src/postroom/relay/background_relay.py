@@ -15,22 +15,22 @@ from postroom.outbox.database import Database, MissingTables
 from postroom.runtime.runtime import current
 from postroom.threads import Gate, ServiceThread, gate, new_lock, start
 
-from .drain import Attempts, Place, drain
+from .drain import Attempts, OutboxQueue, drain
 
 log = logging.getLogger("postroom")
 
-IDLE = 1.0
+IDLE_TIMEOUT = 1.0
 """Seconds without work after which a thread closes its connections."""
 
-STUCK = 0.25
+STUCK_AFTER = 0.25
 """Seconds that a queue may take before a second thread publishes the others."""
 
-THREADS = 2
+MAX_THREADS = 2
 
-AT_EXIT = 2.0
+EXIT_TIMEOUT = 2.0
 """Seconds that an exiting process waits for these threads. ``postroom relay`` publishes the rest."""
 
-FORK = 5.0
+FORK_TIMEOUT = 5.0
 """Seconds that a fork waits until these threads pause."""
 
 
@@ -48,11 +48,11 @@ class BackgroundRelay:
         self._open = open
         self._wait_for_others = wait
         self._thread = ServiceThread("postroom-outbox", self._do, lambda: None)
-        self._committed: deque[Place] = deque()  # and not yet in ``_dirty``
+        self._committed: deque[OutboxQueue] = deque()  # and not yet in ``_dirty``
         self._awaited: list[tuple[Callable[[], bool], Gate, float]] = []  # condition, gate, deadline
         self._changed = threading.Condition(new_lock())  # guards all that follows
-        self._dirty: dict[Place, tuple[int, int]] = {}  # to be drained, with the first and last pending put
-        self._in_hand: dict[Place, float] = {}  # being drained, with the start time
+        self._dirty: dict[OutboxQueue, tuple[int, int]] = {}  # to be drained, with the first and last pending put
+        self._draining: dict[OutboxQueue, float] = {}  # being drained, with the start time
         self._puts = 0
         self._threads = 0
         self._pauses: list[float] = []  # the deadline of each pause
@@ -105,7 +105,7 @@ class BackgroundRelay:
         """Calls ``begin`` under the lock, and waits until the condition that it returns holds. False on a timeout."""
         reached, until = gate(), time.monotonic() + seconds
         self._thread.put(lambda: self._awaited.append((begin(), reached, until)))
-        while not reached.wait(min(STUCK, until - time.monotonic())):
+        while not reached.wait(min(STUCK_AFTER, until - time.monotonic())):
             if time.monotonic() >= until:
                 return False
             self._thread.put(self._start_threads)  # repeatedly, because a thread may get stuck at any time
@@ -113,10 +113,10 @@ class BackgroundRelay:
 
     # The methods below run on the relay's own threads, and use the lock.
 
-    def _do(self, wishes: list[Callable[[], None]]) -> None:
+    def _do(self, calls: list[Callable[[], None]]) -> None:
         with self._changed:
-            for wish in wishes:
-                wish()
+            for call in calls:
+                call()
             self._notify()
 
     def _notify(self) -> None:
@@ -147,8 +147,8 @@ class BackgroundRelay:
         """Starts a thread if a queue needs draining, and no thread runs or the running one is stuck."""
         now = time.monotonic()
         self._pauses = [end for end in self._pauses if end > now]
-        all_busy = self._threads == len(self._in_hand) < THREADS
-        stuck = all_busy and all(began < now - STUCK for began in self._in_hand.values())
+        all_busy = self._threads == len(self._draining) < MAX_THREADS
+        stuck = all_busy and all(began < now - STUCK_AFTER for began in self._draining.values())
         if stuck and not self._pauses and any(map(self._may_be_taken, self._dirty)):
             try:
                 start(self._run, "postroom-background-relay")
@@ -157,10 +157,10 @@ class BackgroundRelay:
                 return
             self._threads += 1
 
-    def _may_be_taken(self, place: Place) -> bool:
-        if place in self._in_hand:
+    def _may_be_taken(self, place: OutboxQueue) -> bool:
+        if place in self._draining:
             return False
-        return not (self._attempts.failing(place) and any(map(self._attempts.failing, self._in_hand)))
+        return not (self._attempts.failing(place) and any(map(self._attempts.failing, self._draining)))
 
     def _run(self) -> None:
         databases: dict[str, Database] = {}
@@ -168,7 +168,7 @@ class BackgroundRelay:
             place, sent = taken
             more = self._publish(place, databases)
             with self._changed:
-                del self._in_hand[place]
+                del self._draining[place]
                 _, last = self._dirty[place]
                 if not more and last == sent:
                     del self._dirty[place]
@@ -176,7 +176,7 @@ class BackgroundRelay:
                     self._dirty[place] = sent + 1, last
                 self._notify()
 
-    def _next(self, databases: dict[str, Database]) -> tuple[Place, int] | None:
+    def _next(self, databases: dict[str, Database]) -> tuple[OutboxQueue, int] | None:
         """Waits for a queue to drain. Returns it with the number of its latest put, whose rows the drain will see.
         Returns None, after closing the connections, if this thread is to end."""
         with self._changed:
@@ -189,10 +189,10 @@ class BackgroundRelay:
                     puts = self._dirty[place]
                     others = {other: numbers for other, numbers in self._dirty.items() if other != place}
                     self._dirty = others | {place: puts}
-                    self._in_hand[place] = time.monotonic()
+                    self._draining[place] = time.monotonic()
                     return place, puts[1]
-                pause = IDLE if place is None or waits[place] > IDLE else waits[place]
-                if not self._changed.wait(pause) and pause == IDLE:
+                pause = IDLE_TIMEOUT if place is None or waits[place] > IDLE_TIMEOUT else waits[place]
+                if not self._changed.wait(pause) and pause == IDLE_TIMEOUT:
                     _close(databases)
                     # A queue may have been put since the wait timed out.
                     if not any(map(self._may_be_taken, self._dirty)):
@@ -202,7 +202,7 @@ class BackgroundRelay:
             self._notify()
             return None
 
-    def _publish(self, place: Place, databases: dict[str, Database]) -> bool:
+    def _publish(self, place: OutboxQueue, databases: dict[str, Database]) -> bool:
         """Publishes one window of a queue's rows. Returns whether the queue needs another drain."""
         name, queue = place
         try:
@@ -250,7 +250,7 @@ def _after_fork_in_child() -> None:
 
 def _before_fork() -> None:
     if of_process.used():
-        of_process.pause(FORK, 2 * FORK)
+        of_process.pause(FORK_TIMEOUT, 2 * FORK_TIMEOUT)
 
 
 def _after_fork_in_parent() -> None:
@@ -261,4 +261,4 @@ def _after_fork_in_parent() -> None:
 # Registered at import, because a process may fork right after its first commit, while the thread is starting.
 fork_hooks.stopping.append(_before_fork)
 os.register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
-exit_hooks.publishing.append(lambda: of_process.finish(AT_EXIT))
+exit_hooks.publishing.append(lambda: of_process.finish(EXIT_TIMEOUT))

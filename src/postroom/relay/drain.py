@@ -8,7 +8,7 @@ from time import monotonic, time
 
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import BrokerError, OutboxError, PostroomError, PublishError, Unsupported
-from postroom.outbox.database import MOST_BYTES, Database
+from postroom.outbox.database import MAX_WINDOW_BYTES, Database
 from postroom.outbox.rows import Row
 from postroom.policy.retry import outbox_delay
 from postroom.publish.publish import deliver
@@ -16,10 +16,10 @@ from postroom.runtime.runtime import broker, publish_timeout
 
 log = logging.getLogger("postroom")
 
-SILENCE = 60.0
+LOCK_GRACE = 60.0
 """Seconds, beyond the timeout of publishing, after which the holder of a queue's lock counts as dead."""
 
-MOST_UNDELETED = 10 * PUBLISH_WINDOW
+MAX_UNDELETED = 10 * PUBLISH_WINDOW
 
 Mark = tuple[str, int, str]
 """Identifies a row by its outbox, its number and its event's id."""
@@ -32,7 +32,7 @@ def drain(database: Database, queue: str, wait: bool) -> bool | None:
     Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
     publish with an unknown outcome, can send an event twice, with the same id.
     """
-    with database.locked(queue, wait, 2 * publish_timeout() + SILENCE) as mine:
+    with database.locked(queue, wait, 2 * publish_timeout() + LOCK_GRACE) as mine:
         if not mine:
             return None
         rows = database.oldest(queue, PUBLISH_WINDOW)
@@ -42,7 +42,7 @@ def drain(database: Database, queue: str, wait: bool) -> bool | None:
     return (
         published < len(rows)
         or len(rows) == PUBLISH_WINDOW
-        or sum(len(row.message.body) for row in rows) >= MOST_BYTES
+        or sum(len(row.message.body) for row in rows) >= MAX_WINDOW_BYTES
     )
 
 
@@ -94,7 +94,7 @@ def _delete(database: Database, confirmed: list[Row]) -> None:
     try:
         database.delete([row.number for row in confirmed])
     except OutboxError:
-        if len(_undeleted) > MOST_UNDELETED:
+        if len(_undeleted) > MAX_UNDELETED:
             _undeleted.clear()
         _undeleted.update(_mark(database, row) for row in confirmed)
         raise
@@ -111,7 +111,7 @@ _undeleted: set[Mark] = set()
 # or this account may not delete. Deleting them is tried again and again, but this process publishes them only once.
 
 
-Place = tuple[str, str]
+OutboxQueue = tuple[str, str]
 """The names of an outbox and of a queue in it. An empty queue name stands for the whole outbox."""
 
 
@@ -119,29 +119,29 @@ class Attempts:
     """Counts the consecutive failures of each queue, for backoff. Two threads must not use the same queue at once."""
 
     def __init__(self) -> None:
-        self._failed: dict[Place, tuple[int, float]] = {}  # the count, and the end of the backoff
+        self._failed: dict[OutboxQueue, tuple[int, float]] = {}  # the count, and the end of the backoff
 
-    def wait(self, place: Place) -> float:
+    def wait(self, place: OutboxQueue) -> float:
         """Returns the seconds of backoff that remain for the queue."""
         _, until = self._failed.get(place, (0, 0.0))
         return max(0.0, until - monotonic())
 
-    def failing(self, place: Place) -> bool:
+    def failing(self, place: OutboxQueue) -> bool:
         """Returns whether the queue's last drain has failed."""
         return place in self._failed
 
-    def failed(self, place: Place, error: PostroomError) -> None:
+    def failed(self, place: OutboxQueue, error: PostroomError) -> None:
         """Counts a failure and starts the backoff. Only the first of consecutive failures is logged."""
         failures = self._failed.get(place, (0, 0.0))[0] + 1
         self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
         if failures == 1:
             log.warning("what is committed in %s for %s waits: %s", place[0], place[1] or "any queue", error)
 
-    def succeeded(self, place: Place) -> None:
+    def succeeded(self, place: OutboxQueue) -> None:
         """Resets the queue's failures, and logs its recovery if it had any."""
         if self.forget(place):
             log.info("what is committed in %s for %s is published again", place[0], place[1] or "any queue")
 
-    def forget(self, place: Place) -> bool:
+    def forget(self, place: OutboxQueue) -> bool:
         """Resets the queue's failures. Returns whether it had any."""
         return self._failed.pop(place, None) is not None

@@ -11,7 +11,7 @@ from contextlib import closing
 from functools import partial
 
 from postroom.errors import OutboxError
-from postroom.outbox.database import BEAT
+from postroom.outbox.database import HEARTBEAT_INTERVAL
 from postroom.threads import in_background
 
 from .background_relay import BackgroundRelay
@@ -20,13 +20,13 @@ from .sources import Source
 
 log = logging.getLogger("postroom")
 
-POLL = 0.5
+POLL_INTERVAL = 0.5
 """Seconds between two polls of an outbox. This can be slow, because each process publishes its own commits."""
 
-REPLICA = 60.0
+REPLICA_INTERVAL = 60.0
 """Seconds after which a read-only database is checked again, because a replica may become the primary."""
 
-AT_END = 6.0
+SHUTDOWN_TIMEOUT = 6.0
 """Seconds that the relay waits for its threads when it is told to stop. Another relay publishes the rest."""
 
 
@@ -43,12 +43,12 @@ def relay(sources: list[Source], stopped: Callable[[float], bool]) -> None:
     for source in sources:
         thread = f"postroom-relay-{source.name}"
         watches[in_background(partial(_watch, source, name, stopped), thread)] = thread
-    while not stopped(POLL):
+    while not stopped(POLL_INTERVAL):
         for watch in wait(watches, 0).done:
             watch.result()
-    ended, left = wait(watches, AT_END)
+    ended, left = wait(watches, SHUTDOWN_TIMEOUT)
     for watch in left:
-        log.warning("%s has not ended in %g s, and is left", watches[watch], AT_END)
+        log.warning("%s has not ended in %g s, and is left", watches[watch], SHUTDOWN_TIMEOUT)
     for watch in ended:
         watch.result()
 
@@ -63,10 +63,10 @@ def _watch(source: Source, name: str, stopped: Callable[[float], bool]) -> None:
             with closing(source.open()) as database:
                 writable = database.writable()
                 beat_at = 0.0
-                while writable and not stopped(POLL):
+                while writable and not stopped(POLL_INTERVAL):
                     if time.monotonic() >= beat_at:
                         database.beat(name)
-                        beat_at = time.monotonic() + BEAT
+                        beat_at = time.monotonic() + HEARTBEAT_INTERVAL
                     for queue in database.queues():
                         publisher.put(source.name, queue)
                     attempts.succeeded(place)
@@ -74,7 +74,7 @@ def _watch(source: Source, name: str, stopped: Callable[[float], bool]) -> None:
                     database.leave(name)
             if not writable:
                 log.info("the outbox of %s is left alone: this database is read-only", source.name)
-                stopped(REPLICA)
+                stopped(REPLICA_INTERVAL)
         except OutboxError as error:
             attempts.failed(place, error)
-    publisher.pause(AT_END)
+    publisher.pause(SHUTDOWN_TIMEOUT)

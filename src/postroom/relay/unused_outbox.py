@@ -14,7 +14,7 @@ from postroom.runtime.runtime import transactions
 from .background_relay import BackgroundRelay
 from .sources import Source, sources
 
-LOOK = 10.0
+POLL_INTERVAL = 10.0
 
 
 def publish_unused() -> None:
@@ -30,7 +30,7 @@ def _watch() -> None:
     relay = BackgroundRelay(lambda name: every[name].open())
     candidates = [source for source in every.values() if not source.used] or list(every.values())
     while candidates := [source for source in candidates if _look(source, relay)]:
-        time.sleep(LOOK)
+        time.sleep(POLL_INTERVAL)
 
 
 def _look(source: Source, relay: BackgroundRelay) -> bool:

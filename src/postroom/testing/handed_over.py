@@ -29,7 +29,7 @@ class HandedOver:
         if not self._ids or settings().outbox is None:
             return
         database = sources()[-1].open()
-        database.patience = 0.0
+        database.delete_timeout = 0.0
         try:
             for queue, ids in self._ids.items():
                 rows = [row for row in database.oldest(queue, MOST) if row.message.id in ids]

@@ -17,7 +17,7 @@ PYDANTIC_INSIDE: Final = (
 )
 
 
-DEEPEST: Final = 20
+MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
 
 
@@ -145,7 +145,7 @@ def _refuse_unknown(type: Any) -> None:
 def _where(payload: Any, error: Exception) -> str:
     """Returns a sentence that names the part of the payload that cannot be JSON, and says what to send instead."""
     place, part = "payload", payload
-    for _ in range(DEEPEST):
+    for _ in range(MAX_ERROR_DEPTH):
         found = next(((step, each) for step, each in _parts(part) if _refused(each)), None)
         if found is None:
             break

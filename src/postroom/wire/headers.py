@@ -41,9 +41,9 @@ DIED: Final = "postroom-died"  # seconds since the epoch; on dead letters only, 
 REASON: Final = "postroom-reason"  # a sentence: why it was buried
 HOST: Final = "postroom-host"  # where it was buried
 
-_OF_A_DEATH: Final = (DIED, REASON, HOST)
+_OF_A_BURIAL: Final = (DIED, REASON, HOST)
 _OF_A_REQUEST: Final = (REPLY_TO, CORRELATION, DEADLINE)
-_OF_THE_PAST: Final = (ATTEMPTS, CRASHES, FIRST_FAILED, SUSPECT, HELD, NEWER_SINCE, LAST_ERROR, TRACEBACK)
+_OF_FAILURES: Final = (ATTEMPTS, CRASHES, FIRST_FAILED, SUSPECT, HELD, NEWER_SINCE, LAST_ERROR, TRACEBACK)
 OURS: Final = frozenset(
     value for value in list(globals().values()) if isinstance(value, str) and value.startswith(PREFIX)
 )
@@ -52,11 +52,11 @@ TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
 
 
-def without_middle(text: str, most: int) -> str:
+def without_middle(text: str, limit: int) -> str:
     """Truncates a text to at most ``limit`` characters by removing its middle."""
-    if len(text) <= most:
+    if len(text) <= limit:
         return text
-    half = most // 2 - 10
+    half = limit // 2 - 10
     return f"{text[:half]}\n[… cut …]\n{text[-half:]}"
 
 
@@ -130,12 +130,12 @@ def unasked(headers: Mapping[str, Header]) -> Headers:
 
 def without_past(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers without the history of failed attempts."""
-    return {name: value for name, value in headers.items() if name not in _OF_THE_PAST}
+    return {name: value for name, value in headers.items() if name not in _OF_FAILURES}
 
 
 def revived(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers for a requeued dead letter: the history of its failures and its burial is removed."""
-    gone = {*_OF_A_DEATH, *_OF_THE_PAST}
+    gone = {*_OF_A_BURIAL, *_OF_FAILURES}
     kept = {name: value for name, value in headers.items() if name not in gone}
     return rescheduled(kept)
 

@@ -18,14 +18,14 @@ Header = str | int | float | bool
 Headers = dict[str, Header]
 
 
-MOST_BODY: Final = 16 * 2**20
+MAX_BODY_BYTES: Final = 16 * 2**20
 """RabbitMQ 4 closes the channel if a body is larger."""
 
-MOST_HEADERS: Final = 32_768
+MAX_HEADERS_BYTES: Final = 32_768
 """The limit for all headers of an event together, counting 10 bytes of overhead for each."""
 
-LONGEST_NAME: Final = 128
-LONGEST_TEXT: Final = 8192
+MAX_HEADER_NAME_BYTES: Final = 128
+MAX_HEADER_TEXT_BYTES: Final = 8192
 
 RESERVED: Final = ("CC", "BCC")  # RabbitMQ reads them as lists of further queues
 
@@ -98,12 +98,12 @@ def check_headers(queue: str, headers: Mapping[str, object]) -> None:
     """Raises PostroomError for headers that a broker would refuse."""
     size = 0
     for name, value in headers.items():
-        if not isinstance(name, str) or not 0 < _length(name) <= LONGEST_NAME or name in RESERVED:
+        if not isinstance(name, str) or not 0 < _length(name) <= MAX_HEADER_NAME_BYTES or name in RESERVED:
             raise PostroomError(
-                f"header {str(name)[:130]!r} for queue {queue!r}: names are text of {LONGEST_NAME} bytes at most, "
-                "and none is CC or BCC"
+                f"header {str(name)[:130]!r} for queue {queue!r}: names are text of {MAX_HEADER_NAME_BYTES} bytes "
+                "at most, and none is CC or BCC"
             )
-        if isinstance(value, str) and not 0 <= _length(value) <= LONGEST_TEXT:
+        if isinstance(value, str) and not 0 <= _length(value) <= MAX_HEADER_TEXT_BYTES:
             raise PostroomError(f"header {name!r} for queue {queue!r}: text must be UTF-8, of 8 KiB at most")
         if not is_header(value):
             raise PostroomError(
@@ -111,8 +111,8 @@ def check_headers(queue: str, headers: Mapping[str, object]) -> None:
                 f"bits; it is of type {type(value).__name__}"
             )
         size += 10 + _length(name) + _length(str(value))
-    if size > MOST_HEADERS:
-        raise PostroomError(f"the headers for queue {queue!r} take {size} bytes, {MOST_HEADERS} are the most")
+    if size > MAX_HEADERS_BYTES:
+        raise PostroomError(f"the headers for queue {queue!r} take {size} bytes, {MAX_HEADERS_BYTES} are the most")
 
 
 def is_header(value: object) -> bool:

@@ -9,8 +9,8 @@ from . import headers as h
 from .codec import BadBody, has_nan, parse
 from .message import Headers
 
-MOST = 1 << 20
-MOST_NAME = 255
+MAX_REPLY_BYTES = 1 << 20
+MAX_ERROR_NAME_LENGTH = 255
 
 
 class WrongReply(PostroomError):
@@ -24,7 +24,7 @@ class Reply(Struct):
     body: bytes
 
 
-def encoded(returned: object, most: int = MOST) -> bytes:
+def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
     """Returns a worker's result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
     try:
         if hasattr(returned, "model_dump_json"):  # a pydantic model, which msgspec does not know
@@ -38,14 +38,14 @@ def encoded(returned: object, most: int = MOST) -> bytes:
         ) from error
     if b"null" in body and has_nan(returned):
         raise WrongReply("the worker returned NaN or infinity, which JSON cannot carry")
-    if len(body) > most:
-        raise WrongReply(f"the worker returned {len(body)} bytes as JSON, {most} are the most")
+    if len(body) > max_bytes:
+        raise WrongReply(f"the worker returned {len(body)} bytes as JSON, {max_bytes} are the most")
     return body
 
 
 def of_error(error: str, text: str) -> Reply:
     """Returns the reply for an error. A header has its name, and the body has its name and message."""
-    return Reply({h.ERROR: error[:MOST_NAME]}, msgspec.json.encode({"error": error, "text": text}))
+    return Reply({h.ERROR: error[:MAX_ERROR_NAME_LENGTH]}, msgspec.json.encode({"error": error, "text": text}))
 
 
 def returned(queue: str, reply: Reply) -> object:

@@ -693,6 +693,6 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
     started = results("shop")
     started.add("order-7", "", 0, FlowState.RUNNING, "@5.0", b"null")
     queue_json_publish("shop", 7, event_id="order-7")
-    monkeypatch.setattr("postroom.extensions.flows.run.STALLED", 0.0)
+    monkeypatch.setattr("postroom.extensions.flows.run.STALL_TIMEOUT", 0.0)
     postroom.drain()
     assert done == ["pay"]

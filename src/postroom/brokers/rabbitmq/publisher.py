@@ -9,7 +9,7 @@ from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsupported
 from postroom.threads import ServiceThread, gate
 from postroom.wire.headers import KEY, LIMIT_KEY, urgent
-from postroom.wire.message import MOST_BODY, Message
+from postroom.wire.message import MAX_BODY_BYTES, Message
 
 from . import delays, messages, topology
 from .io_thread import EXIT_TIMEOUT, IOThread
@@ -104,8 +104,8 @@ class Publisher:
 def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) -> Call:
     """Encodes a window of messages. Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
     largest = max(len(message.body) for message in window)
-    if largest > MOST_BODY:
-        raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MOST_BODY:,} at most")
+    if largest > MAX_BODY_BYTES:
+        raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MAX_BODY_BYTES:,} at most")
     with_headers = [message.headers for message in window if message.headers]
     keys = any(KEY in headers or LIMIT_KEY in headers for headers in with_headers)
     call = Call(queue, delay > 0, keys, deadline, len(window), gate())

@@ -6,15 +6,15 @@ import time
 import msgspec
 from msgspec import Struct
 
-from postroom.extensions.results.patience import patient_results
-from postroom.extensions.results.results import KEPT, Results
+from postroom.extensions.results.results import DEFAULT_RETENTION, Results
+from postroom.extensions.results.retrying import retrying_results
 from postroom.extensions.results.states import ENDED, FlowState
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
 from .failure import Failure
-from .place import place_in
-from .steps import given_up
+from .step_item import step_item_in
+from .steps import store_failure
 from .waiting import Waiting
 
 
@@ -33,12 +33,12 @@ def cancellation_of(flow: str) -> Message:
 def cancel(stored: Results, flow: str) -> bool:
     """Cancels a waiting flow, and returns False if it is not waiting. A child flow also fails its parent's step."""
     row = stored.one(flow)
-    if row is None or not stored.change_own(flow, FlowState.WAITING, FlowState.CANCELLED, b"null", KEPT):
+    if row is None or not stored.change_own(flow, FlowState.WAITING, FlowState.CANCELLED, b"null", DEFAULT_RETENTION):
         return False
     stored.forget_steps(flow)
     headers = msgspec.json.decode(row.body, type=Waiting).event.headers
     if h.STEP in headers:
-        given_up(place_in(headers), Failure("EventCancelled", "the flow was cancelled"))
+        store_failure(step_item_in(headers), Failure("EventCancelled", "the flow was cancelled"))
     return True
 
 
@@ -48,7 +48,7 @@ def also_cancel(stored: Results, flow: str, cancelled: bool | None) -> bool | No
     if stored.one(flow) is None:
         return cancelled
     if cancelled:
-        stored.set_own(flow, FlowState.CANCELLED, "", b"null", KEPT)
+        stored.set_own(flow, FlowState.CANCELLED, "", b"null", DEFAULT_RETENTION)
         return True
     return cancel(stored, flow) or cancelled
 
@@ -58,7 +58,7 @@ def alive(queue: str, flow: str) -> bool:
     now = time.monotonic()
     if (queue, flow) == getattr(_last_alive, "flow", None) and now - _last_alive.at <= 1.0:
         return True
-    row = patient_results(queue).one(flow)
+    row = retrying_results(queue).one(flow)
     if row is None or row.state in ENDED:
         return False  # read again each time, because a new flow may have its id
     _last_alive.flow, _last_alive.at = (queue, flow), now

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import msgspec
 
-from postroom.errors import BrokerError
-from postroom.extensions.results.patience import patient_results
-from postroom.extensions.results.results import LONGEST, results
+from postroom.errors import BrokerError, SettingsError
+from postroom.extensions.results.results import MAX_RETENTION, results
+from postroom.extensions.results.retrying import retrying_results
 from postroom.extensions.results.states import NOT_ENDED, FlowState
 from postroom.policy.verdict import FailedAttempt
 from postroom.publish.publish import send
@@ -24,7 +24,7 @@ from postroom.wire.message import Message
 from . import steps
 from .cancelling import also_cancel, cancellation_of
 from .failure import Failure
-from .place import place_in
+from .step_item import step_item_in
 
 log = logging.getLogger("postroom")
 
@@ -38,25 +38,25 @@ class Flows(Extension):
         """Stores the result of a step."""
         (message,) = attempt.messages
         if h.STEP in message.headers:
-            steps.returned(message, result, registry.queue(attempt.queue).max_bytes)
+            steps.store_result(message, result, registry.queue(attempt.queue).max_bytes)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Fails a step whose event is dropped, because its flow would otherwise wait for ever."""
         if failed.kind.discards and h.STEP in message.headers:
             failure = Failure(failed.kind.capitalize(), failed.error)
             # Django allows no database access on the thread of an event loop.
-            apart(lambda: steps.given_up(place_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
+            apart(lambda: steps.store_failure(step_item_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Marks a flow as dead, and fails a step that has become a dead letter. A child flow is both."""
         headers = message.headers
         reason = h.text(headers, h.REASON)
-        patient_results(queue).change_own(
-            message.id, FlowState.RUNNING, FlowState.DEAD, msgspec.json.encode(reason), LONGEST
+        retrying_results(queue).change_own(
+            message.id, FlowState.RUNNING, FlowState.DEAD, msgspec.json.encode(reason), MAX_RETENTION
         )
         if h.STEP in headers:
             error, _, text = (h.text(headers, h.LAST_ERROR) or reason).partition(": ")
-            steps.given_up(place_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
+            steps.store_failure(step_item_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         """Ends the flow too. A flow that waits has no event that the broker could cancel."""
@@ -80,6 +80,6 @@ def _has_flow(queue: str, event_id: str) -> bool:
             return False
         row = results(queue).one(event_id)
         return (row is not None and row.state in NOT_ENDED) or queue + STEPS_SUFFIX in broker().queues()
-    except BrokerError as error:  # a cancellation through the outbox must work while the broker is unavailable
+    except (BrokerError, SettingsError) as error:  # a cancellation through the outbox must work without the broker
         log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, error)
         return False

@@ -20,13 +20,13 @@ class Failure(msgspec.Struct, frozen=True):
     traceback: str = ""
 
     @property
-    def said(self) -> str:
+    def summary(self) -> str:
         """The error's name and its message, in one line."""
         return f"{self.error}: {self.text}" if self.text else self.error
 
     def exception(self, step: str) -> StepFailed:
         """Returns the exception that is raised in the flow's function."""
-        failed = StepFailed(f"step {step!r} failed: {self.said}", step, self.error, self.text)
+        failed = StepFailed(f"step {step!r} failed: {self.summary}", step, self.error, self.text)
         if self.traceback:
             failed.add_note(f"\nThe step's own exception:\n\n{self.traceback}")
         return failed

@@ -10,8 +10,8 @@ from msgspec import structs
 
 from postroom.errors import DeclarationError, StepFailed, UnknownQueue, WrongPayload
 from postroom.extensions.results.outcomes import check_table
-from postroom.extensions.results.patience import patient_results
-from postroom.extensions.results.results import KEPT
+from postroom.extensions.results.results import DEFAULT_RETENTION
+from postroom.extensions.results.retrying import retrying_results
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.assign import AssignQueue, Options, assign_queue
@@ -25,8 +25,8 @@ from postroom.wire.message import check_id
 from . import steps
 from .cancelling import Cancellation, alive, cancel
 from .failure import FAILURES, failure_of
-from .place import place_in
 from .run import Run, is_last, run_flow
+from .step_item import step_item_in
 from .steps import Call
 from .waiting import Notification, notification_step, store_notification
 
@@ -59,13 +59,13 @@ class DeclareFlow(AssignQueue, frozen=True):
             refuse(error, here())
             return target
         name = self.queue.name if isinstance(self.queue, Queue) else self.queue
-        using, kept = self.using, KEPT if self.keep_results is None else self.keep_results
+        using, kept = self.using, DEFAULT_RETENTION if self.keep_results is None else self.keep_results
         takes_payload = len(inspect.signature(target).parameters) > 1
 
         class Flow(Worker[payload]):  # type: ignore[valid-type]
             def start(self) -> None:
                 check_table(name)
-                self._results = patient_results(name)
+                self._results = retrying_results(name)
                 self._assignment = registry.assignments()[name]
                 self._steps = registry.queue(name + STEPS_SUFFIX)
 
@@ -128,19 +128,19 @@ def _declare_steps(given: DeclareFlow, name: str) -> None:
         if isinstance(event, Notification):
             return store_notification(name, message, event)
         if isinstance(event, Cancellation):
-            return cancel(patient_results(name), event.flow)
-        place = place_in(message.headers)
-        current_event().progress(text=f"{place.flow}: {place.step} {place.item} of {place.count}")
-        if not alive(name, place.flow):
+            return cancel(retrying_results(name), event.flow)
+        step_item = step_item_in(message.headers)
+        current_event().progress(text=f"{step_item.flow}: {step_item.step} {step_item.item} of {step_item.count}")
+        if not alive(name, step_item.flow):
             attempt.result_deferred = True  # the flow has ended, so no result is stored
             return None
         try:
-            return steps.run(event, given.using, place, of_steps.max_bytes)
+            return steps.run(event, given.using, step_item, of_steps.max_bytes)
         except FAILURES as error:
             if not is_last(error, of_steps, given.retry_rules or {}, current_event().attempt):
                 raise
-            which = (place.step, place.item, place.count)
-            log.warning("%s %s: step %r %d of %d was given up", name, place.flow, *which, exc_info=error)
+            which = (step_item.step, step_item.item, step_item.count)
+            log.warning("%s %s: step %r %d of %d was given up", name, step_item.flow, *which, exc_info=error)
             return failure_of(error)
 
 

@@ -11,10 +11,10 @@ import msgspec
 from msgspec import structs
 
 from postroom.errors import DeclarationError, FlowChanged, StepFailed
-from postroom.extensions.results.patience import patiently
-from postroom.extensions.results.results import LONGEST, Results, Row
+from postroom.extensions.results.results import MAX_RETENTION, Results, Row
+from postroom.extensions.results.retrying import retry_while_unavailable
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.publish.publish import LONGEST_DELAY
+from postroom.publish.publish import MAX_DELAY
 from postroom.queues.queue import Queue
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import Bury, Drop, Retry, Signal
@@ -29,16 +29,16 @@ from . import steps
 from .exactly_once import forget, in_transaction
 from .failure import FAILURES, Failure, failure_of
 from .functions import ANY, check, digest, exists, reference, result_type
-from .place import Place
+from .step_item import StepItem
 from .waiting import Waiting, notification_step, wake
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
-STALLED: Final = 7200.0
+STALL_TIMEOUT: Final = 7200.0
 """Seconds without a finished step after which another event may take over a flow. No retry waits for over an hour."""
-LOOKS_AGAIN: Final = 600.0
+STALL_CHECK_INTERVAL: Final = 600.0
 """Seconds after which a duplicate event checks again whether its flow has stalled."""
 
 PRECISION: Final = 0.05
@@ -143,12 +143,12 @@ class Run:
         """
         if isinstance(function, Queue):
             return self.each(function, args)[0]
-        return self._here(function, args, kwargs, once=False)
+        return self._run_inline(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs a step in a transaction of Django's database that also stores the checkpoint. So the function's writes
         to that database, and its publishes, take effect exactly once, even if the process is killed."""
-        result: T = self._here(function, args, kwargs, once=True)
+        result: T = self._run_inline(function, args, kwargs, once=True)
         return result
 
     @overload
@@ -184,23 +184,23 @@ class Run:
         if isinstance(function, Queue):
             if once:
                 raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
-            return self._elsewhere(function.name, function, items, [ANY] * len(items), return_exceptions)
+            return self._run_as_events(function.name, function, items, [ANY] * len(items), return_exceptions)
         check(function)
         calls = [partial(function, item) for item in items]
-        return self._together(getattr(function, "__qualname__", "each"), calls, once, return_exceptions)
+        return self._run_in_parallel(getattr(function, "__qualname__", "each"), calls, once, return_exceptions)
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``."""
         for call in calls:
             check(call)
-        return self._together("all", [partial(call) for call in calls], once, return_exceptions)
+        return self._run_in_parallel("all", [partial(call) for call in calls], once, return_exceptions)
 
     @leaving
     def sleep(self, /, seconds: "float | timedelta" = 0, **parts: float) -> None:
         """Suspends the flow, as in ``run.sleep(days=1)``. Takes seconds, a ``timedelta`` or its keyword arguments, up
         to a year. The flow's event is delayed meanwhile, so it occupies no worker."""
         pause = self._seconds(timedelta(seconds=seconds, **parts) if parts else seconds)  # type: ignore[arg-type]
-        step = self._named("sleep")
+        step = self._next_name("sleep")
         until = self._end_of_pause(step, pause)
         if until > self._attempt.clock() + PRECISION:
             self._set_own(FlowState.SLEEPING, msgspec.json.encode(until))
@@ -213,7 +213,7 @@ class Run:
 
         Raises TimeoutError after ``timeout``, which is seconds or a timedelta, up to a year.
         """
-        timer = self._named(f"wait_for {name}")
+        timer = self._next_name(f"wait_for {name}")
         step, item = notification_step(name), self._notified[name] + 1
         pause = None if timeout is None else self._seconds(timeout)
         timed = self._rows.get((timer, 0))
@@ -221,7 +221,7 @@ class Run:
         if in_time and (step, item) not in self._rows:
             if timed is None or pause is None or self._end_of_pause(timer, pause) > self._attempt.clock() + PRECISION:
                 self._wait(step, lambda: self._results.one(self.id, step, item) is not None, timer, pause)
-            self._remember(timer, StepState.FAILED, "", timed.body)
+            self._checkpoint(timer, StepState.FAILED, "", timed.body)
             in_time = False
         if not in_time:  # a late notification is left for the next wait
             raise TimeoutError(f"nobody has notified flow {self._queue.name!r} {self.id} of {name!r} in time")
@@ -229,20 +229,22 @@ class Run:
         if timed is not None and timed.state == StepState.STARTED:
             self._results.finish(self.id, timer, 0, StepState.DONE, "", b"null")
             if (its := broker()).sees_inside:  # otherwise the timeout's event arrives and is ignored
-                patiently(lambda: its.cancel(self._queue.name, self.id, running=False))
+                retry_while_unavailable(lambda: its.cancel(self._queue.name, self.id, running=False))
         return msgspec.json.decode(self._rows[step, item].body)
 
     # One step in this event
 
     @leaving
-    def _here(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
+    def _run_inline(
+        self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool
+    ) -> Any:
         check(function)
         path = reference(function)
-        step = self._named(getattr(function, "__qualname__", type(function).__name__))
+        step = self._next_name(getattr(function, "__qualname__", type(function).__name__))
         call = digest(path, (args, kwargs))
         self._transactions |= once
         decode = result_type(function).decode
-        known = self._known(step, call)
+        known = self._checkpoint_of(step, call)
         if known is not None:
             return decode(known.body)
         self._attempt.restart_time_limit()
@@ -250,15 +252,15 @@ class Run:
         act = partial(function, *args, **kwargs)
         try:
             if once:
-                place = Place(self._queue.name, self.id, step, 0, 1)
-                body = in_transaction(self._using, place, call, act, self._queue.max_bytes)
+                step_item = StepItem(self._queue.name, self.id, step, 0, 1)
+                body = in_transaction(self._using, step_item, call, act, self._queue.max_bytes)
             else:
                 body = encoded(act(), self._queue.max_bytes)
         except (DeclarationError, WrongReply) as error:
             raise LeaveFunction(DeclarationError(f"step {step!r} of flow {self._queue.name!r}: {error}")) from error
         except FAILURES as error:
             self._failed(step, call, error)
-        self._remember(step, StepState.DONE, call, body)
+        self._checkpoint(step, StepState.DONE, call, body)
         return decode(body)
 
     def _failed(self, step: str, call: str, error: BaseException) -> None:
@@ -268,20 +270,22 @@ class Run:
         if not is_last(error, self._queue, self._rules, attempt):
             raise LeaveFunction(error) from error
         failure = failure_of(error)
-        self._remember(step, StepState.FAILED, call, msgspec.json.encode(failure))
+        self._checkpoint(step, StepState.FAILED, call, msgspec.json.encode(failure))
         raise structs.replace(failure, traceback="").exception(step) from error  # the cause has the traceback
 
     # Steps in events of their own
 
-    def _together(self, name: str, calls: "Sequence[partial[Any]]", once: bool, return_exceptions: bool) -> list[Any]:
+    def _run_in_parallel(
+        self, name: str, calls: "Sequence[partial[Any]]", once: bool, return_exceptions: bool
+    ) -> list[Any]:
         """Runs the calls in parallel, as events of the flow's queue for steps."""
         payloads = [steps.call_of(call, once) for call in calls]
         self._transactions |= once
         types = [result_type(call.func) for call in calls]
-        return self._elsewhere(name, self._of_steps, payloads, types, return_exceptions)
+        return self._run_as_events(name, self._of_steps, payloads, types, return_exceptions)
 
     @leaving
-    def _elsewhere(
+    def _run_as_events(
         self,
         name: str,
         queue: Queue[Any],
@@ -290,24 +294,24 @@ class Run:
         return_exceptions: bool,
     ) -> list[Any]:
         """Publishes an event for each payload, as one step, and returns the results."""
-        step, count = self._named(name), len(payloads)
-        if count > steps.MOST_ITEMS:
+        step, count = self._next_name(name), len(payloads)
+        if count > steps.MAX_ITEMS:
             raise DeclarationError(
-                f"step {step!r} of flow {self._queue.name!r} has {count} items, {steps.MOST_ITEMS} are the most: "
+                f"step {step!r} of flow {self._queue.name!r} has {count} items, {steps.MAX_ITEMS} are the most: "
                 "take several at a time"
             )
         call = digest(payloads[0].function if payloads and queue is self._of_steps else "", payloads)
-        begun = self._known(step, call)
+        begun = self._checkpoint_of(step, call)
         if not count:
             return []
-        places = [Place(self._queue.name, self.id, step, item, count) for item in range(1, count + 1)]
-        missing = [place for place in places if (step, place.item) not in self._rows]
+        step_items = [StepItem(self._queue.name, self.id, step, item, count) for item in range(1, count + 1)]
+        missing = [step_item for step_item in step_items if (step, step_item.item) not in self._rows]
         if missing:
             if begun is None:
-                steps.publish(queue, [payloads[place.item - 1] for place in missing], missing)
-                self._remember(step, StepState.STARTED, call, msgspec.json.encode(count))
-            self._wait(step, lambda: steps.complete(self._results, places[0]))
-        rows = [self._rows[step, place.item] for place in places]
+                steps.publish(queue, [payloads[step_item.item - 1] for step_item in missing], missing)
+                self._checkpoint(step, StepState.STARTED, call, msgspec.json.encode(count))
+            self._wait(step, lambda: steps.complete(self._results, step_items[0]))
+        rows = [self._rows[step, step_item.item] for step_item in step_items]
         if not return_exceptions:
             for row in rows:
                 if row.state == StepState.FAILED:
@@ -327,7 +331,7 @@ class Run:
         if own is None:
             if h.RUNNER in self._event.headers:
                 raise Drop("what this flow has done was deleted")
-            if not self._results.add(self.id, "", 0, FlowState.RUNNING, self._runner, b"null", LONGEST):
+            if not self._results.add(self.id, "", 0, FlowState.RUNNING, self._runner, b"null", MAX_RETENTION):
                 return self._begin()  # another event was faster, or the answer was lost
             return None
         if own.state in ENDED:
@@ -357,8 +361,8 @@ class Run:
         timestamp also looks like a new event at each delivery.
         """
         latest = max(row.at for row in self._rows.values())
-        if time.time() - latest < STALLED:
-            raise LeaveFunction(Retry("another event runs this flow", after=LOOKS_AGAIN))
+        if time.time() - latest < STALL_TIMEOUT:
+            raise LeaveFunction(Retry("another event runs this flow", after=STALL_CHECK_INTERVAL))
         self._results.set_own(self.id, FlowState.RUNNING, self._runner, own.body)
 
     def _load(self) -> None:
@@ -367,7 +371,7 @@ class Run:
         paths = {row.step: row.source.partition(" ")[0] for row in rows if row.step and not row.item}
         self._uncalled = {step: path for step, path in paths.items() if path}
 
-    def _named(self, step: str) -> str:
+    def _next_name(self, step: str) -> str:
         """Returns the name for the next call of a step: ``charge``, then ``charge#2``, and so on."""
         self._called[step] += 1
         number = self._called[step]
@@ -375,7 +379,7 @@ class Run:
         self._uncalled.pop(name, None)
         return name
 
-    def _known(self, step: str, call: str) -> Row | None:
+    def _checkpoint_of(self, step: str, call: str) -> Row | None:
         """Returns the step's checkpoint, or None. Raises StepFailed if the step has failed for good, and unwinds the
         function with FlowChanged if the code no longer matches the checkpoints."""
         row = self._rows.get((step, 0))
@@ -402,10 +406,10 @@ class Run:
                     "the flows that have run it have ended, and requeue this one"
                 )
 
-    def _refuse(self, why: str) -> None:
+    def _refuse(self, why: str) -> NoReturn:
         raise LeaveFunction(FlowChanged(f"flow {self._queue.name!r} {self.id} cannot go on: {why}"))
 
-    def _remember(self, step: str, state: StepState, call: str, body: bytes) -> None:
+    def _checkpoint(self, step: str, state: StepState, call: str, body: bytes) -> None:
         self._results.finish(self.id, step, 0, state, call, body)
         self._attempt.checkpointed = True
 
@@ -423,7 +427,7 @@ class Run:
     def _seconds(self, pause: "float | timedelta") -> float:
         """Converts the length of a sleep or timeout to seconds. Raises DeclarationError if it is invalid."""
         seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
-        if not isinstance(seconds, int | float) or not 0 <= seconds <= LONGEST_DELAY:
+        if not isinstance(seconds, int | float) or not 0 <= seconds <= MAX_DELAY:
             raise DeclarationError(
                 f"flow {self._queue.name!r} cannot wait for {pause!r}: give seconds or a timedelta, from 0 to a year"
             )
@@ -435,11 +439,11 @@ class Run:
         until = self._end_of_pause(step, seconds)
         if (step, 0) not in self._rows:
             self._refuse_renamed()
-            self._remember(step, StepState.STARTED, "", msgspec.json.encode(until))
+            self._checkpoint(step, StepState.STARTED, "", msgspec.json.encode(until))
         left = until - self._attempt.clock()
         if left > PRECISION:
             pause = str(timedelta(seconds=seconds)).removesuffix(", 0:00:00")
-            raise LeaveFunction(Retry(f"the flow waits for {pause}", after=min(left, LONGEST_DELAY)))
+            raise LeaveFunction(Retry(f"the flow waits for {pause}", after=min(left, MAX_DELAY)))
 
     def _end_of_pause(self, step: str, seconds: float) -> float:
         """Returns when the timer runs out, in seconds since the epoch. A new timer runs for ``seconds`` from now."""

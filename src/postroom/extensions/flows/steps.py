@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.errors import DeclarationError, PublishError
-from postroom.extensions.results.patience import patient_results, patiently
 from postroom.extensions.results.results import Results
+from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results
 from postroom.extensions.results.states import StepState
 from postroom.publish.publish import headers_of, message_of, publish_now
 from postroom.queues.queue import Queue
@@ -24,12 +24,12 @@ from postroom.wire.reply import WrongReply, encoded
 from .exactly_once import in_transaction
 from .failure import Failure
 from .functions import function_at, reference, result_type, typed
-from .place import Place, place_in
+from .step_item import StepItem, step_item_in
 from .waiting import wake
 
-MOST_ITEMS: Final = 100_000
+MAX_ITEMS: Final = 100_000
 
-LOOKED_AT: Final = 500
+ITEMS_PER_QUERY: Final = 500
 """How many item numbers ``complete`` reads in one query."""
 
 
@@ -51,11 +51,11 @@ def call_of(function: "partial[Any]", once: bool) -> Call:
     return Call(path, list(function.args), function.keywords, once)
 
 
-def publish(queue: Queue[Any], payloads: Sequence[Any], places: Sequence[Place]) -> None:
+def publish(queue: Queue[Any], payloads: Sequence[Any], step_items: Sequence[StepItem]) -> None:
     """Publishes the events of a step."""
     messages = [
-        message_of(queue, payload, None, {**headers_of(queue, None), h.STEP: place.header()})
-        for payload, place in zip(payloads, places, strict=True)
+        message_of(queue, payload, None, {**headers_of(queue, None), h.STEP: step_item.header()})
+        for payload, step_item in zip(payloads, step_items, strict=True)
     ]
 
     def send() -> None:
@@ -67,65 +67,65 @@ def publish(queue: Queue[Any], payloads: Sequence[Any], places: Sequence[Place])
             messages = [message for message in messages if message.id in left]
             raise
 
-    patiently(send)
+    retry_while_unavailable(send)
 
 
 # In the process that runs a step
 
 
-def run(call: Call, using: str | None, place: Place, most: int) -> Any:
+def run(call: Call, using: str | None, step_item: StepItem, max_bytes: int) -> Any:
     """Calls the function of a parallel step, and returns its result."""
     function = function_at(call.function)
     bound = typed(function, call.args, call.kwargs)
     act = partial(function, *bound.args, **bound.kwargs)
     if not call.once:
         return act()
-    return result_type(function).decode(in_transaction(using, place, "", act, most))
+    return result_type(function).decode(in_transaction(using, step_item, "", act, max_bytes))
 
 
-def returned(event: Message, value: Any, most: int) -> None:
+def store_result(event: Message, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
-    place = place_in(event.headers)
+    step_item = step_item_in(event.headers)
     if isinstance(value, Failure):
-        given_up(place, value)
+        store_failure(step_item, value)
         return
     try:
-        body = encoded(value, most)
+        body = encoded(value, max_bytes)
     except WrongReply as error:  # to run it again would not help
-        given_up(place, Failure("WrongReply", str(error)))
+        store_failure(step_item, Failure("WrongReply", str(error)))
     else:
-        _store(place, StepState.DONE, body)
+        _store(step_item, StepState.DONE, body)
 
 
-def given_up(place: Place, failure: Failure) -> None:
+def store_failure(step_item: StepItem, failure: Failure) -> None:
     """Stores an item's final failure, and wakes the flow if no other item is missing."""
-    _store(place, StepState.FAILED, msgspec.json.encode(failure))
+    _store(step_item, StepState.FAILED, msgspec.json.encode(failure))
 
 
-def _store(place: Place, state: StepState, body: bytes) -> None:
-    stored = patient_results(place.queue)
-    new = stored.finish(place.flow, place.step, place.item, state, "", body)
-    if complete(stored, place):
-        wake(stored, place.flow, again=not new)
+def _store(step_item: StepItem, state: StepState, body: bytes) -> None:
+    stored = retrying_results(step_item.queue)
+    new = stored.finish(step_item.flow, step_item.step, step_item.item, state, "", body)
+    if complete(stored, step_item):
+        wake(stored, step_item.flow, again=not new)
 
 
 _first_missing: dict[tuple[str, str, str], int] = {}
 """The first item of each step that was missing at the last check. The next check starts there, and reads few rows."""
 
 
-def complete(stored: Results, place: Place) -> bool:
+def complete(stored: Results, step_item: StepItem) -> bool:
     """Returns whether all results of the step are stored."""
-    step = place.queue, place.flow, place.step
+    step = step_item.queue, step_item.flow, step_item.step
     first = _first_missing.get(step, 1)
-    most = 1  # usually the first missing one is still missing, and nothing else need be read
-    while first <= place.count:
-        there = stored.items(place.flow, place.step, first, most)
+    limit = 1  # usually the first missing one is still missing, and nothing else need be read
+    while first <= step_item.count:
+        there = stored.items(step_item.flow, step_item.step, first, limit)
         together = sum(item == first + number for number, item in enumerate(there))
         first += together
-        if together < most:
+        if together < limit:
             break
-        most = LOOKED_AT
-    if first > place.count:
+        limit = ITEMS_PER_QUERY
+    if first > step_item.count:
         _first_missing.pop(step, None)
         return True
     if len(_first_missing) > 10_000:

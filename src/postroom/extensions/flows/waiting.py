@@ -6,8 +6,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.errors import PostroomError
-from postroom.extensions.results.patience import patient_results, patiently
 from postroom.extensions.results.results import Results
+from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.publish.publish import publish_now
 from postroom.wire import headers as h
@@ -16,9 +16,9 @@ from postroom.wire.message import Message, new_id
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
 
-LONGEST_NAME: Final = 128
+MAX_NAME_LENGTH: Final = 128
 
-KEPT_EARLY: Final = 365 * 86400.0
+NOTIFICATION_RETENTION: Final = 365 * 86400.0
 """Seconds for which a notification is kept if its flow has not started."""
 
 
@@ -50,25 +50,27 @@ def wake(stored: Results, flow: str, again: bool) -> None:
     waiting = msgspec.json.decode(row.body, type=Waiting)
     event = waiting.event
     event.headers[h.RUNNER] = row.source
-    patiently(lambda: publish_now(waiting.queue, [event], 0.0))
+    retry_while_unavailable(lambda: publish_now(waiting.queue, [event], 0.0))
 
 
 def store_notification(queue: str, event: Message, notification: Notification) -> None:
     """Stores a notification after the others of its name, unless it is a redelivery, and wakes the flow."""
-    stored, flow, step = patient_results(queue), notification.flow, notification_step(notification.name)
+    stored, flow, step = retrying_results(queue), notification.flow, notification_step(notification.name)
     own = stored.one(flow)
     if own is not None and own.state in ENDED:
         return
     body = msgspec.json.encode(notification.value)
     while True:
         last, again = stored.last_item(flow, step, event.id)
-        if again or stored.add(flow, step, last + 1, StepState.DONE, event.id, body, KEPT_EARLY):
+        if again or stored.add(flow, step, last + 1, StepState.DONE, event.id, body, NOTIFICATION_RETENTION):
             break  # otherwise a concurrent notification has taken this number
     wake(stored, flow, again)
 
 
 def notification_step(name: str) -> str:
     """Returns the step whose items are the notifications of this name. Raises PostroomError for an invalid name."""
-    if not isinstance(name, str) or not 0 < len(name) <= LONGEST_NAME or not name.isprintable():
-        raise PostroomError(f"a notification's name has 1 to {LONGEST_NAME} printable characters, not {name!r:.130}")
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+        raise PostroomError(
+            f"a notification's name has 1 to {MAX_NAME_LENGTH} printable characters, not {name!r:.130}"
+        )
     return NOTIFIED + name

@@ -16,8 +16,8 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
 
-from .patience import patient_results
 from .results import Row, results, results_beside
+from .retrying import retrying_results
 from .states import ResultState
 
 
@@ -62,7 +62,7 @@ class KeptResults(Extension):
         """Stores why the event was buried."""
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
-        patient_results(queue).set_buried(message.id, reason, died, _seconds(queue))
+        retrying_results(queue).set_buried(message.id, reason, died, _seconds(queue))
 
 
 def _seconds(queue: str) -> float:
@@ -80,6 +80,6 @@ def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
         body = encoded(returned)
     except WrongReply as error:
         raise Bury(f"its result cannot be kept: {error}") from error
-    stored = patient_results(queue)
+    stored = retrying_results(queue)
     stored.set_own(event_id, ResultState.DONE, "", body, seconds)
     stored.clean()

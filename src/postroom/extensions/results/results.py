@@ -13,13 +13,13 @@ from postroom.runtime.runtime import broker, current
 
 from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 
-KEPT: Final = 7 * 86400.0
+DEFAULT_RETENTION: Final = 7 * 86400.0
 """Seconds for which the result of a flow is kept by default."""
-LONGEST: Final = 400 * 86400.0
+MAX_RETENTION: Final = 400 * 86400.0
 """Seconds after which an inactive flow is deleted. This exceeds the longest sleep, which is a year."""
 
-CLEANED_EVERY: Final = 60.0
-TOGETHER: Final = 500
+CLEANUP_INTERVAL: Final = 60.0
+MAX_IDS_PER_STATEMENT: Final = 500
 
 _ENDED: Final = tuple(map(int, ENDED))
 _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
@@ -161,9 +161,9 @@ class Results:
         added = self._change(_ADD_IF_ALIVE, *key, step, item, state, source, body, time.time(), *key)
         return bool(added or self._change(_FINISH, state, body, time.time(), *key, step, item))
 
-    def items(self, event: str, step: str, first: int, most: int) -> list[int]:
+    def items(self, event: str, step: str, first: int, limit: int) -> list[int]:
         """Returns the numbers of a step's stored items, from ``first`` on."""
-        return [item for (item,) in self._rows(_ITEMS, self._queue, event, step, first, most)]
+        return [item for (item,) in self._rows(_ITEMS, self._queue, event, step, first, limit)]
 
     def last_item(self, event: str, step: str, source: str) -> tuple[int, bool]:
         """Returns the number of a step's last item, and whether any of its items has this ``source``."""
@@ -174,9 +174,9 @@ class Results:
         ((number,),) = self._rows(_COUNT_ITEMS, self._queue, event, step)
         return int(number)
 
-    def latest_steps(self, event: str, most: int, most_bytes: int) -> list[Row]:
+    def latest_steps(self, event: str, limit: int, max_bytes: int) -> list[Row]:
         """Returns the most recent steps, oldest first and without their items. Results are cut to ``max_bytes``."""
-        return [_row(columns) for columns in self._rows(_LATEST, most_bytes, self._queue, event, most)][::-1]
+        return [_row(columns) for columns in self._rows(_LATEST, max_bytes, self._queue, event, limit)][::-1]
 
     def items_by_state(self, event: str) -> list[Items]:
         """Returns a summary of the event's items for each step and state."""
@@ -198,7 +198,7 @@ class Results:
         state: FlowState | ResultState,
         source: str,
         body: bytes,
-        kept: float = LONGEST,
+        kept: float = MAX_RETENTION,
         unless_ended: bool = False,
     ) -> None:
         """Writes the event's own row. All rows of the event expire after ``kept`` seconds. With ``unless_ended``, an
@@ -214,7 +214,7 @@ class Results:
 
     def set_mine(self, event: str, runner: str, state: FlowState, source: str, body: bytes) -> bool:
         """Writes a flow's row for the event ``runner``. Returns False if another event runs it, or it has ended."""
-        return self._write_own(_SET_MINE, event, state, source, body, LONGEST, runner, state, body)
+        return self._write_own(_SET_MINE, event, state, source, body, MAX_RETENTION, runner, state, body)
 
     def change_own(self, event: str, before: FlowState, after: FlowState, body: bytes, kept: float) -> bool:
         """Changes a flow's state. Returns False if the state was not ``before``."""
@@ -241,14 +241,14 @@ class Results:
         """Returns whether the queue has any rows."""
         return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
-    def flows(self, state: FlowState, most: int) -> list[tuple[str, Row]]:
+    def flows(self, state: FlowState, limit: int) -> list[tuple[str, Row]]:
         """Returns the ids and rows of the flows in this state, starting with the one that entered it first."""
-        found = self._rows(_FLOWS, self._queue, state, most)
+        found = self._rows(_FLOWS, self._queue, state, limit)
         return [(str(event), _row(columns)) for event, *columns in found]
 
-    def beginning_with(self, text: str, most: int) -> list[str]:
+    def beginning_with(self, text: str, limit: int) -> list[str]:
         """Returns the ids that begin with ``text``, of flows that have not ended."""
-        found = self._rows(_BEGINNING, self._queue, len(text), text, most)
+        found = self._rows(_BEGINNING, self._queue, len(text), text, limit)
         return [str(event) for (event,) in found]
 
     def copy_to(self, other: "Results") -> Iterator[str]:
@@ -262,8 +262,8 @@ class Results:
 
     def forget(self, events: Sequence[str]) -> None:
         """Deletes all rows of these events."""
-        for first in range(0, len(events), TOGETHER):
-            some = events[first : first + TOGETHER]
+        for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
+            some = events[first : first + MAX_IDS_PER_STATEMENT]
             marks = ", ".join(["%s"] * len(some))
             self._change(f"DELETE FROM results WHERE queue = %s AND event IN ({marks})", self._queue, *some)  # noqa: S608
 
@@ -277,7 +277,7 @@ class Results:
     def clean(self) -> None:
         """Deletes the expired rows of all queues, at most once a minute."""
         now, kind = time.monotonic(), type(self.table)
-        if now - _cleaned.get(kind, float("-inf")) > CLEANED_EVERY:
+        if now - _cleaned.get(kind, float("-inf")) > CLEANUP_INTERVAL:
             _cleaned[kind] = now
             self._change(_CLEAN, time.time())
             self._change(_CLEAN_STEPS, time.time(), time.time())
@@ -292,8 +292,8 @@ class Results:
 def counts(table: ResultsTable, queues: Sequence[str], states: Sequence[FlowState]) -> dict[str, dict[int, int]]:
     """Returns the number of flows by queue and state."""
     found: dict[str, dict[int, int]] = {}
-    for first in range(0, len(queues), TOGETHER):
-        some = queues[first : first + TOGETHER]
+    for first in range(0, len(queues), MAX_IDS_PER_STATEMENT):
+        some = queues[first : first + MAX_IDS_PER_STATEMENT]
         marks = (", ".join(["%s"] * len(each)) for each in (some, states))
         for queue, state, number in table(_COUNTS.format(*marks), _plain((*some, *states)), False):
             found.setdefault(str(queue), {})[int(state)] = int(number)

@@ -6,6 +6,7 @@ from typing import Final, TypeVar
 
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
+from postroom.policy.retry import backoff
 from postroom.queues.signals import Retry
 from postroom.runtime.attempt import running
 
@@ -13,18 +14,16 @@ from .results import Results, results
 
 T = TypeVar("T")
 
-PATIENCE: Final = 60.0
+RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the worker gives up, and its event goes back to the queue."""
-PAUSES: Final = 0.05, 1.0
-"""Seconds between two tries: the first, and the longest."""
-AFTER: Final = 10.0
+REQUEUE_DELAY: Final = 10.0
 """Seconds until that event is retried."""
 
 
-def patiently(act: Callable[[], T]) -> T:
+def retry_while_unavailable(act: Callable[[], T]) -> T:
     """Calls ``act`` with backoff until it raises no BrokerError. Raises Retry if the broker stays unavailable."""
-    until = time.monotonic() + PATIENCE
-    pause, longest = PAUSES
+    until = time.monotonic() + RETRY_TIMEOUT
+    failures = 0
     while True:
         try:
             return act()
@@ -32,15 +31,15 @@ def patiently(act: Callable[[], T]) -> T:
             raise  # waiting would not help, so this is a failed attempt
         except BrokerError as error:
             if error.permanent or time.monotonic() > until:
-                raise Retry(f"what it has done cannot be stored: {error}", after=AFTER) from error
-        time.sleep(pause)
-        pause = min(2 * pause, longest)
+                raise Retry(f"what it has done cannot be stored: {error}", after=REQUEUE_DELAY) from error
+        failures += 1
+        time.sleep(backoff(failures, 0.05, 1.0, 1.0))  # from 50 ms to a second, without jitter
         if (attempt := running.get()) is not None:
             attempt.restart_time_limit()
 
 
-def patient_results(queue: str) -> Results:
+def retrying_results(queue: str) -> Results:
     """Returns the queue's ``Results`` for use in a worker: its statements are retried by
     ``retry_while_unavailable``."""
     table = results(queue).table
-    return Results(lambda *call: patiently(lambda: table(*call)), queue)
+    return Results(lambda *call: retry_while_unavailable(lambda: table(*call)), queue)

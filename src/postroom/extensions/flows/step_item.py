@@ -6,7 +6,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers
 
 
-class Place(Struct, frozen=True):
+class StepItem(Struct, frozen=True):
     """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue."""
 
     queue: str
@@ -20,7 +20,7 @@ class Place(Struct, frozen=True):
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
 
 
-def place_in(headers: Headers) -> Place:
+def step_item_in(headers: Headers) -> StepItem:
     """Parses an event's header ``STEP``."""
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
-    return Place(queue, flow, step, int(item), int(count))
+    return StepItem(queue, flow, step, int(item), int(count))
