@@ -9,7 +9,7 @@ from functools import partial
 from postroom.errors import DeclarationError, PostroomError
 from postroom.executor.protocol import Declared, QueueDeclaration
 from postroom.policy.main_thread import wants_main_thread
-from postroom.queues.assign import TIMEOUT, WorkerKind
+from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
 
 from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
@@ -147,7 +147,7 @@ class Placement:
 def _is_small(queue: QueueDeclaration) -> bool:
     """Whether the queue shares an executor: it needs only one thread, and its events are short. So little is lost
     when an event of another queue kills the executor."""
-    short = queue.timeout is not None and queue.timeout <= TIMEOUT
+    short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     return (
         short and queue.processes == queue.concurrency == 1 and queue.kind != WorkerKind.ASYNC and not queue.dedicated
     )
