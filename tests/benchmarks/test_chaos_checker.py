@@ -179,6 +179,12 @@ class TestDuplicate:
         story.records.append(Requeue(2, "a"))
         assert story.broken() == []
 
+    def test_a_letter_that_was_stored_twice_is_requeued_twice(self):
+        story = Story().publish("a").run("a", 1, outcome="buried").fault(Harm.DISCONNECT, 1.5)
+        story.records.append(Requeue(3, "a"))
+        assert story.run("a", 2, outcome="buried").run("a", 4).run("a", 5).broken() == []
+        assert story.run("a", 6).broken() == ["duplicate"]
+
     def test_once_allows_no_second_effect_whatever_the_reason(self):
         story = Story(once=True).publish("a").run("a", 1).fault(Harm.KILL, 1.5)
         assert story.run("a", 2, outcome="skipped").broken() == []

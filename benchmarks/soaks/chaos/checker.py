@@ -93,8 +93,9 @@ def duplicate(round: Round) -> Findings:
             if place == 0 or _is_retry(run, runs[:place]):
                 continue
             repeats[run.attempt] += 1
-            causes = [*reasons.for_a_duplicate(round, event), *event.requeues]
-            if repeats[run.attempt] > sum(cause.at < run.at for cause in causes):
+            copies = 1 + sum(fault.at < run.at for fault in reasons.for_a_duplicate(round, event))
+            lives = 1 + sum(requeue.at < run.at for requeue in event.requeues)  # each copy may be requeued
+            if repeats[run.attempt] >= copies * lives:
                 yield "it ran again without a documented reason", [event]
                 break
 

@@ -166,13 +166,16 @@ class Stage(ExitStack):
         return self._processes[node].pid
 
     def kill(self, node: str) -> None:
-        """SIGKILL to the process alone: a consumer's executors must end by themselves."""
+        """SIGKILL, also to a publisher's children. A consumer's executors must end by themselves."""
         process = self._processes.pop(node)
         if process.poll() is not None:
             self._trouble(node, f"ended by itself with status {process.returncode}")
             return
-        kill(process.pid)
-        process.wait()
+        if node in self.plan.consumers:
+            kill(process.pid)
+            process.wait()
+        else:
+            kill_group(process)
 
     def stop(self, node: str) -> None:
         """SIGTERM, which must end the process with status 0."""

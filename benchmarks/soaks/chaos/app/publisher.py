@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -13,7 +14,7 @@ from typing import Any
 import django
 from django.db import Error, connection, transaction
 
-from benchmarks.soaks.chaos.history import Answer, Cancel, Cancelled, Publish, Requeue, write
+from benchmarks.soaks.chaos.history import Answer, Cancel, Cancelled, Publish, write
 from benchmarks.soaks.chaos.workloads import Workload
 from postroom import around_publish, cancel_event, queue_json_publish, queue_json_publish_many
 from postroom.errors import NotPublished, PostroomError
@@ -21,17 +22,18 @@ from postroom.errors import NotPublished, PostroomError
 django.setup()
 
 from . import workers  # noqa: E402, F401 - cancel_event must know which workers are once=True
-from .commands import CommandFailedError, dead_letters, postroom  # noqa: E402
 from .models import Committed  # noqa: E402
-from .queues import NODE, PLAN, QUEUES, Job, repaired  # noqa: E402
+from .queues import NODE, PLAN, QUEUES, Job  # noqa: E402
 
 PAUSE = 0.1
 """Seconds between the first steps. The pause grows, so that a long outage does not leave a backlog of minutes."""
 BULK = 100
 MOST_BULKS = 10
+MOST_REQUEUES = 4
 
 chance = Random(f"{PLAN.seed} {NODE}")
 bulks = itertools.count()
+requeues: list[subprocess.Popen[bytes]] = []
 ids = (f"{os.getpid()}-{number:05}" for number in itertools.count(1))
 
 
@@ -46,11 +48,13 @@ def main() -> None:
     while not stopping:
         try:
             step(chance.choice(PLAN.workloads))
-        except (Error, PostroomError, CommandFailedError) as error:
+        except (Error, PostroomError) as error:
             print(f"{time.monotonic():.3f} {error!r}", file=sys.stderr)
             connection.close()
         steps += 1
         time.sleep(chance.uniform(0, 2 * PAUSE * len(PLAN.publishers)) * (1 + steps / 100))
+    for each in requeues:
+        each.wait()
 
 
 def step(workload: Workload) -> None:
@@ -139,13 +143,8 @@ def answer(events: list[str], outcome: str, error: Exception | None = None) -> N
 
 
 def requeue(workload: Workload) -> None:
-    """Requeues a dead letter that nobody has requeued before."""
-    for letter in dead_letters(workload.queue):
-        with contextlib.suppress(FileExistsError):
-            repaired(letter.id).touch(exist_ok=False)
-            write(Requeue(time.monotonic(), letter.id))
-            postroom("dead", "requeue", workload.queue, letter.id)
-            return
+    if len(requeues) < MOST_REQUEUES and all(each.poll() is not None for each in requeues):
+        requeues.append(subprocess.Popen([sys.executable, "-m", f"{__package__}.requeue", workload.queue]))
 
 
 if __name__ == "__main__":

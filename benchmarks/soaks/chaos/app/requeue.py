@@ -1,0 +1,30 @@
+"""Requeues a few dead letters of the queue in its argument, which nobody has requeued before.
+
+It is a process of its own, as for an operator: a command that runs inside a publisher can end the connection that
+its relay is using, which is a fault that the history would not show.
+"""
+
+import contextlib
+import sys
+import time
+
+import django
+
+from benchmarks.soaks.chaos.history import Requeue, write
+
+django.setup()
+
+from .commands import dead_letters, postroom  # noqa: E402
+from .queues import repaired  # noqa: E402
+
+
+def main(queue: str) -> None:
+    for letter in dead_letters(queue)[-3:]:
+        with contextlib.suppress(FileExistsError):
+            repaired(letter.id).touch(exist_ok=False)
+            write(Requeue(time.monotonic(), letter.id))
+            postroom("dead", "requeue", queue, letter.id)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
