@@ -4,6 +4,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from postroom.wire import headers as h
@@ -99,6 +100,19 @@ def test_a_consumer_that_is_cut_off_stops_its_worker_before_another_starts_the_k
     assert (stage.ns("begin"), stage.ns("end")) == ([1, 1, 2], [1, 2])
     assert stage.effects("begin")[1]["attempt"] == 1
     proxy.close()
+
+
+def test_a_table_that_is_locked_for_long_stops_no_worker(stage: Stage) -> None:
+    """The wait for the lock looks like a silent connection, but the consumer reconnects and keeps its key."""
+    stage.consumer("--queue", QUEUE, app=APP)
+    stage.publish(QUEUE, {"n": 1, "do": "gate"}, {"n": 2}, headers={h.KEY: "a"})
+    stage.until(lambda: stage.ns("begin"))
+    with psycopg.connect(stage.url) as maintenance:
+        maintenance.execute("LOCK TABLE postroom.events")
+        stage.until(lambda: stage.log().count("the broker is gone") >= 2)  # after more than RECONNECT_GRACE
+    stage.open_gate()
+    stage.until(lambda: stage.empty(QUEUE))
+    assert (stage.ns("begin"), stage.ns("end")) == ([1, 2], [1, 2])
 
 
 def test_an_event_whose_retry_the_database_refuses_is_buried(stage: Stage, postgres_server: Postgres) -> None:

@@ -211,6 +211,10 @@ class Listener(Protocol):
     def regained(self) -> None:
         """The session is connected again, with all subscriptions. Not called for the first connection."""
 
+    def kept(self, exclusive_until: float) -> None:
+        """The session has reconnected in time to keep its events, and will deliver them again. This extends the
+        ``Session.exclusive_until`` of the loss."""
+
     def voided(self, queue: str, why: str, outlasted: bool) -> None:
         """The broker took back all events of this queue, and will deliver them again if the queue still exists.
         ``outlasted``: the reason is an event that the consumer held for too long. The session subscribes again by

@@ -194,10 +194,16 @@ class Deliveries:
                 event.stop_at = stop_at
         self.in_flight.take_back()
 
+    def kept(self, exclusive_until: float) -> None:
+        """Gives the workers of ordered and limited events more time until their deliveries are back."""
+        for event in self.in_flight.running():
+            if not event.void:
+                event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
+
     def rewound(self) -> None:
         """As ``Listener.rewound``."""
         log.warning(
-            "the database has crashed, failed over or been restored, so workers' writes may be missing: each event"
+            "the database may have crashed, failed over or been restored, and lack the workers' writes: each event"
             " that it still has runs again, even if it has finished here"
         )
         self.in_flight.rewind()

@@ -176,6 +176,9 @@ class _Listener:
             consumer._lost.append(why)
             consumer._delivered.clear()
 
+    def kept(self, exclusive_until: float) -> None:
+        pass
+
     def rewound(self) -> None:
         with self._noted() as consumer:
             consumer.rewinds += 1

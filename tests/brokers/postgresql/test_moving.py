@@ -96,7 +96,10 @@ def test_the_documented_move_by_a_dump(site: PostgreSQL, queue: str) -> None:
             broker.publish(queue, sent := messages(3), 0, 30)
             consumer.take(queue, 1)
         server.execute("ALTER DATABASE shop SET default_transaction_read_only = on")
-        server.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'shop'")
+        server.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = 'shop' AND pid <> pg_backend_pid()"
+        )
         consumer.wait_lost()
         eventually(lambda: "read-only transaction" in server.log(), "it has tried")
         with pytest.raises(NotPublished, match="is read-only"):
@@ -138,6 +141,10 @@ def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: 
         site.server.set_sequences_from_rows(moved)
     new = Site()
     new.url = site.server.address(moved)
+    behind = [finding.mend for finding in new.broker().diagnose() if "is behind its table" in finding.what]
+    assert any(mend.startswith("SELECT setval('postroom.events_seq_seq', ") for mend in behind) == (
+        sequences == "start again"
+    )
     broker, consumer = new.broker(), new.consumer()
     broker.publish(queue, fresh := messages(3), 0, 30)
     broker.publish(waiting, more := messages(1), 0, 30)

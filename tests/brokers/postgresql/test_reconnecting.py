@@ -1,5 +1,6 @@
 """What a session keeps when its connection ends, and how it learns that the database has lost its past."""
 
+import subprocess
 import time
 from collections.abc import Iterator
 
@@ -149,3 +150,23 @@ def _port(pooler: PgBouncer) -> int | None:
         return pooler.value("SELECT inet_server_port()", "shop")
     except psycopg.OperationalError:
         return None
+
+
+def test_older_files_of_a_stopped_server_rewind_the_database(postgres_installed: None) -> None:
+    """They have a valid epoch, because the server was stopped cleanly when they were copied."""
+    with Postgres() as server:
+        site = PostgreSQL(server)
+        consumer = site.consumer()
+        data, backup = server.folder / "data", server.folder / "backup"
+        server.stop()
+        subprocess.run(["cp", "-a", data, backup], check=True)
+        server.start()
+        consumer.wait_regained()
+        assert consumer.rewinds == 0
+        server.stop()
+        data.rename(server.folder / "replaced")
+        backup.rename(data)
+        server.start()
+        consumer.wait_regained(2)
+        assert consumer.rewinds == 1
+        site.close()

@@ -12,7 +12,7 @@ from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import PostroomError
 from postroom.url import is_loopback
 
-from . import faults, sweep
+from . import faults, sequences, sweep
 from .connection import Connection, Server
 from .schema import GENERATION, OLDEST, VERSION
 
@@ -145,6 +145,12 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         )
         return False
     yield ok("tables", f"the schema {server.schema} has them, version {version}")
+    for sequence, target in connection.execute(sequences.BEHIND):
+        yield problem(
+            "tables",
+            f"the sequence {sequence} is behind its table, as after a move: new events would overtake older ones",
+            f"SELECT setval('{sequence}', {target})",
+        )
     for queue, number in sweep.unreachable(connection).items():
         yield problem(
             "tables",

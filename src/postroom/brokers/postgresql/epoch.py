@@ -1,12 +1,15 @@
 """Detects that the database has crashed, failed over or moved, and makes the queues consistent again.
 
 An epoch is a period in which the database has kept everything that was committed to it. The table ``epoch`` has one
-row that names the current one. That row survives a clean restart and ``pg_upgrade``, and nothing else:
+row that names the current one. That row survives a clean restart and ``pg_upgrade``, but not the following:
 
 - The table is unlogged. PostgreSQL empties it after a crash, and neither a replica, a base backup nor a logical
   subscriber has its contents.
 - The row stores the id of the transaction that wrote it. A dump copies that value, but the restored row's ``xmin``
   differs from it.
+
+A copy of the files of a stopped server, or of a template database, has a valid row and consistent tables. Only a
+consumer that has stayed up needs to notice such a restore: see ``liveness.Registration``.
 
 The first connection that finds no valid row begins a new epoch. It ends all sessions and discards their claims and
 the positions of all lanes, which refer to transaction ids of the old server. Every event is then ready again, in

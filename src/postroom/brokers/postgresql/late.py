@@ -12,6 +12,7 @@ def late(rows: str, position: str, most: str = "", until: str = "pg_snapshot_xma
     ``most``: a LIMIT for the rows, late or not, of transactions that have begun since: there may be millions.
 
     A transaction that is still running is skipped: it may have inserted millions of rows, none of which is visible.
+    One that this server has not reached yet is from a restored snapshot, and is not skipped.
 
     Only with ranges, and in this order, does the planner always use the index by transaction. For a single one, ``=``
     lets it believe that the index by number is as good, and then it reads the whole lane.
@@ -19,7 +20,8 @@ def late(rows: str, position: str, most: str = "", until: str = "pg_snapshot_xma
     return f"""(
     SELECT e.* FROM (
         SELECT running FROM pg_snapshot_xip({position}.seen) running
-        WHERE pg_visible_in_snapshot(running, pg_current_snapshot()) OFFSET 0
+        WHERE pg_visible_in_snapshot(running, pg_current_snapshot())
+           OR running >= pg_snapshot_xmax(pg_current_snapshot()) OFFSET 0
     ) ended, LATERAL (
         {rows} AND xid > '0' AND xid >= running AND xid <= running AND seq <= {position}.seq ORDER BY xid, seq) e
     UNION ALL

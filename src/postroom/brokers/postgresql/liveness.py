@@ -29,19 +29,32 @@ RENEW: Final = 10.0
 
 
 class Registration(Struct, frozen=True):
-    """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues."""
+    """A new session. ``keys_in``: seconds until it may claim events of ordered and limited queues. ``history``
+    identifies the epoch and the database, ``started`` is the server's start time, and ``found_previous`` says whether
+    the consumer's previous session still has its row."""
 
     session: int
-    epoch: UUID
     keys_in: float
+    history: tuple[UUID, int]
+    started: float
+    found_previous: bool
+
+    def continues(self, previous: "Registration") -> bool:
+        """Returns whether the database certainly has everything that was committed during the previous session.
+
+        A server that was stopped may have been given older files. These cannot contain the previous session."""
+        return self.history == previous.history and (self.started == previous.started or self.found_previous)
 
 
-# $1 name, $2 whether the connection is direct
+# $1 name, $2 whether the connection is direct, $3 the previous session
 _REGISTER: Final = f"""
 WITH epoch AS MATERIALIZED ({epoch.CURRENT}), me AS (
     INSERT INTO postroom.sessions (lease, name, direct) SELECT {NOW} + {LEASE}, $1, $2 FROM epoch RETURNING id
 )
-SELECT me.id, epoch.id, keys_from - {NOW} FROM epoch, me
+SELECT me.id, keys_from - {NOW}, epoch.id, (SELECT oid FROM pg_database WHERE datname = current_database()),
+       extract(epoch FROM pg_postmaster_start_time())::float8,
+       EXISTS (SELECT FROM postroom.sessions WHERE id = $3 AND name = $1)
+FROM epoch, me
 """  # noqa: S608
 # The lock is there before others see the row. $1 the number that the session has drawn, $2 its id
 _RENUMBER: Final = f"""
@@ -107,7 +120,7 @@ RETURNING place, seqs[1], id, lane
 _EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[])"
 
 
-def register(connection: "Connection", name: str) -> Registration:
+def register(connection: "Connection", name: str, previous: int = 0) -> Registration:
     """Registers a session. Raises psycopg.Error and EpochEnded.
 
     Ids rise, so that the oldest session of a queue keeps its keys. After a failover or a move the sequence may repeat
@@ -115,10 +128,11 @@ def register(connection: "Connection", name: str) -> Registration:
     own random offset.
     """
     with connection.round_trip() as trip:
-        for number, its_epoch, keys_in in trip.execute(_REGISTER, (name, connection.direct)).fetchall():
+        rows = trip.execute(_REGISTER, (name, connection.direct, previous)).fetchall()
+        for number, keys_in, its_epoch, database, started, found in rows:
             session = 1 << 30 | (its_epoch.int % (1 << 29) + number) % (1 << 30)
             trip.execute(_RENUMBER, (number, session))
-            return Registration(session, its_epoch, keys_in)
+            return Registration(session, keys_in, (its_epoch, database), started, found)
     raise EpochEnded(f"{connection.server.shown} has just crashed, failed over or been restored: try again")
 
 

@@ -22,7 +22,7 @@ def _highest(table: str, group: str) -> str:
 
 
 # Only the owner of a table may read and set its sequence, unless that was granted. CASE fixes the order of the tests.
-_BEHIND: Final = f"""
+BEHIND: Final = f"""
 SELECT name, highest + {MARGIN} FROM (
     SELECT pg_get_serial_sequence(relation, 'seq') AS name, highest FROM (VALUES
         ('postroom.events', greatest({_highest("events", "lane")}, (SELECT max(seq) FROM postroom.positions))),
@@ -35,5 +35,5 @@ WHERE CASE WHEN has_sequence_privilege(name, 'UPDATE') AND has_sequence_privileg
            THEN coalesce(pg_sequence_last_value(name), 0) < highest END
 """  # noqa: S608
 
-ADVANCE: Final = f"SELECT setval(name, target) FROM ({_BEHIND}) behind (name, target)"  # noqa: S608
+ADVANCE: Final = f"SELECT setval(name, target) FROM ({BEHIND}) behind (name, target)"  # noqa: S608
 """Advances each sequence that is behind its table, if this role may."""

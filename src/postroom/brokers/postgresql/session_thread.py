@@ -8,7 +8,6 @@ import math
 import time
 from contextlib import suppress
 from typing import Final
-from uuid import UUID
 
 import psycopg
 
@@ -62,7 +61,7 @@ class PostgreSQLThread(SessionThread):
         self._link = Listening(server, f"postroom: {name}")
         self._connection: Connection | None = None
         self._id = 0
-        self._database_epoch: UUID | None = None
+        self._registration: liveness.Registration | None = None
         self._previous: set[int] = set()  # this consumer's earlier sessions, which may still hold claims
         self._confirmed = 0.0  # when the server last confirmed the session
         self._keys_from = 0.0
@@ -191,14 +190,15 @@ class PostgreSQLThread(SessionThread):
         queues = [each.queue for each in self._subscriptions.values() if each.prefetch]
         connection.execute(DECLARE, (queues,))  # first, so that a read-only server says that it is one
         began = time.monotonic()
-        registration = liveness.register(connection, self._name)
+        registration = liveness.register(connection, self._name, self._id)
         connection.execute(turn.SUBSCRIBE, (registration.session, queues))
         now = time.monotonic()
-        if self._id:
+        if self._registration is not None:
             self._remove_at = now + OTHERS_RENEW  # the other consumers have probably lost their connections too
-            if registration.epoch != self._database_epoch:
+            if not registration.continues(self._registration):
+                self._previous.clear()  # other consumers may have these ids now
                 self._post(self._session.rewound)
-        self._connection, self._id, self._database_epoch = connection, registration.session, registration.epoch
+        self._connection, self._id, self._registration = connection, registration.session, registration
         self._keys_from = now + registration.keys_in
         self._confirmed = self._renewed = self._looked = began
         self._look_at = self._sweep.due = 0.0
@@ -258,7 +258,13 @@ class PostgreSQLThread(SessionThread):
 
     def _adopt(self, connection: Connection) -> None:
         """Takes over what this consumer held before it lost its connection, and delivers it again."""
+        began = time.monotonic()
         adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
+        if adopted and not self._previous:
+            # Fetching the events may wait for a locked table. Their workers go on as long as this is repeated in
+            # time.
+            self._post(self._session.kept, began + RECONNECT_GRACE)
+            connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
         current = Turn(connection, self._id, self._subscriptions, self._in_hand)
         current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
         if current.deliveries:

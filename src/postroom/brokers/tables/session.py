@@ -168,6 +168,11 @@ class TableSession(Session):
         if deliveries:
             self._listener.delivered(deliveries)
 
+    def kept(self, exclusive_until: float) -> None:
+        """The session still holds what it held before the loss."""
+        if not self._closed:
+            self._listener.kept(exclusive_until)
+
     def adopted(self, deliveries: list[Delivery]) -> None:
         """The session has kept these events through a lost connection. The listener gets them even if it has
         unsubscribed, because they may still be running."""
