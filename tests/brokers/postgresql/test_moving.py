@@ -138,7 +138,7 @@ def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: 
         eventually(lambda: site.server.value(copied, moved), site.server.log)
         site.server.execute("DROP SUBSCRIPTION moving", moved)
     if sequences == "are set from the rows":
-        site.server.set_sequences_from_rows(moved)
+        site.server.restart_sequences(moved, after_rows=True)
     new = Site()
     new.url = site.server.address(moved)
     behind = [finding.mend for finding in new.broker().diagnose() if "is behind its table" in finding.what]
