@@ -3,19 +3,18 @@
 It is safe for text from strangers: no HTML, script or unwanted image gets through, and no text takes long.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.html import linebreaks
 from django.utils.safestring import SafeString
 
+from postroom.processors.markdown.links import Links as Links
+
 LONGEST, LARGEST = 10_000, 250_000
 """Characters of a text and of its HTML. If one has more, it is shown as it was written, without any formatting. A few
 lines can become megabytes: they define a long link once and use it thousands of times."""
-
-Links = Callable[[set[str]], Mapping[str, str]]
-"""Gets names that a text contains. Returns those that exist, each with its link, or with "" if it has none."""
 
 
 def _none(names: set[str]) -> Mapping[str, str]:

@@ -12,9 +12,9 @@ from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
 from markdown_it.utils import EnvType, OptionsDict
 
-from postroom.processors.markdown import Links
 from postroom.processors.markdown.blocks import change_blocks
 from postroom.processors.markdown.code import highlight
+from postroom.processors.markdown.links import Links
 from postroom.processors.markdown.signs import change_signs
 
 SCHEMES = ("http", "https", "mailto", "tel")

@@ -24,6 +24,7 @@ from .api import (
     TaskResultDoesNotExist,
     task_enqueued,
 )
+from .calls import TaskCall, queue_for
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,6 @@ class PostroomBackend(BaseTaskBackend):
         """Returns when the task is safe on disk, or part of the open transaction. Raises InvalidTask, TypeError for
         arguments that are no JSON, and PostroomError."""
         from .models import StoredResult
-        from .queues import TaskCall, queue_for  # they are declared when Django's apps are loaded
         from .results import change, check_arguments, new_result, save, task_at
 
         self.validate_task(task)

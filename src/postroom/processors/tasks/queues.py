@@ -1,8 +1,6 @@
 """The queues of all tasks, from the setting TASKS."""
 
-from dataclasses import dataclass, field
-from datetime import datetime
-from typing import Any
+from dataclasses import dataclass
 
 from django.core.exceptions import SuspiciousOperation
 
@@ -12,18 +10,8 @@ from postroom.errors import WrongPayload
 
 from .api import task_backends
 from .backend import OF_QUEUES, PostroomBackend
+from .calls import TaskCall, queue_for
 from .results import check_arguments, task_at
-
-
-@dataclass
-class TaskCall:
-    """``task``: the function's module and name."""
-
-    task: str
-    args: list[Any] = field(default_factory=list)
-    kwargs: dict[str, Any] = field(default_factory=dict)
-    priority: int = 0
-    run_after: datetime | None = None
 
 
 @dataclass(frozen=True)
@@ -33,12 +21,6 @@ class TaskQueue:
     queue: Queue[TaskCall]
     backend: PostroomBackend
     name: str
-
-
-def queue_for(backend: str, name: str, priority: int) -> str:
-    """Tasks with a priority above or below 0 have queues of their own, so they do not wait for one another."""
-    level = ".high" if priority > 0 else ".low" if priority < 0 else ""
-    return f"tasks.{'' if backend == 'default' else f'{backend}.'}{name}{level}"
 
 
 def _declare() -> dict[str, TaskQueue]:

@@ -27,8 +27,9 @@ from postroom.processors.hourly import hourly
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
 from .backend import OF_WORKERS
+from .calls import TaskCall
 from .models import StoredResult
-from .queues import TaskCall, TaskQueue, task_queues
+from .queues import TaskQueue, task_queues
 from .results import change, check_arguments, delete_old, error_of, load, new_result, save, task_at
 
 log = logging.getLogger(__name__)

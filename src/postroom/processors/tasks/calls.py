@@ -1,0 +1,22 @@
+"""The payload of a task's event, and the name of its queue."""
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+
+@dataclass
+class TaskCall:
+    """``task``: the function's module and name."""
+
+    task: str
+    args: list[Any] = field(default_factory=list)
+    kwargs: dict[str, Any] = field(default_factory=dict)
+    priority: int = 0
+    run_after: datetime | None = None
+
+
+def queue_for(backend: str, name: str, priority: int) -> str:
+    """Tasks with a priority above or below 0 have queues of their own, so they do not wait for one another."""
+    level = ".high" if priority > 0 else ".low" if priority < 0 else ""
+    return f"tasks.{'' if backend == 'default' else f'{backend}.'}{name}{level}"
