@@ -18,7 +18,7 @@ import pytest
 
 from postroom.operate import prometheus
 from postroom.operate.run_checks import Status
-from postroom.policy.checks import Level, State
+from postroom.policy.checks import CheckState, Level
 from postroom.wire.message import Message
 from tests import forked
 from tests.consumer.stage import ROOT, Stage
@@ -110,7 +110,7 @@ def test_the_numbers_and_what_runs(stage: Stage) -> None:
 
 
 def test_the_name_of_a_queue_cannot_break_the_format() -> None:
-    text = prometheus.problems([Status(Level.WARNING, State.PAUSED, 'a"b\\c\nd', "")])
+    text = prometheus.problems([Status(Level.WARNING, CheckState.PAUSED, 'a"b\\c\nd', "")])
     assert text.endswith('{queue="a\\"b\\\\c\\nd",state="paused",severity="warning"} 1\n')
     accepted(text)
 

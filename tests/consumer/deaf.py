@@ -20,7 +20,7 @@ def _break() -> None:
 
 
 if __name__ == "__main__":
-    watchdog.EVERY = float(sys.argv[1])  # type: ignore[misc]
+    watchdog.CHECK_INTERVAL = float(sys.argv[1])  # type: ignore[misc]
     rest = sys.argv[2:]
     if rest[0] == "thread":
         _break()

@@ -7,7 +7,7 @@ import pytest
 
 from postroom.operate import run_checks
 from postroom.operate.listing import listing
-from postroom.policy.checks import Bounds, State
+from postroom.policy.checks import Bounds, CheckState
 from postroom.wire import headers as h
 from tests.consumer.stage import Stage, kill
 from tests.waiting import PATIENCE
@@ -37,7 +37,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_of
     assert state.put_off == put_off
     assert state.clear == minutes * 60
     (problem,) = run_checks.problems(found, lambda _: Bounds())
-    assert problem.state is State.BACKLOG_BURST
+    assert problem.state is CheckState.BACKLOG_BURST
     assert f"98 events waiting need {minutes * 60:,} s to clear" in problem.what
     (status, *_) = run_checks.of_queues("queues", stage.broker, [queue], lambda _: Bounds()).statuses
     assert status == problem

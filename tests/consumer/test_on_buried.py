@@ -75,7 +75,7 @@ def test_one_that_hangs_holds_up_nothing(stage: Stage) -> None:
     """Its process is killed after a while. Other events run meanwhile, and the next dead letter is not affected."""
     (hangs,) = stage.publish("plain", {"do": "fail", "hook": "hang"})
     command = ["process_queue", "--queue", "plain", "--app", APP]
-    impatient = "from postroom.consumer import burial_hooks; burial_hooks.LONGEST = 3.0"
+    impatient = "from postroom.consumer import burial_hooks; burial_hooks.HOOK_TIMEOUT = 3.0"
     consumer = stage.start("-c", f"{impatient}; from postroom.cli.main import main; main({command})")
     stage.until(lambda: stage.effects("buried"))
     next_one, _ = stage.publish("plain", {"do": "fail"}, {"n": 1})

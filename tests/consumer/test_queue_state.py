@@ -8,7 +8,7 @@ import pytest
 
 from postroom.brokers.base import Delivery
 from postroom.consumer import settlement
-from postroom.consumer.in_flight import InFlight, InFlightEvent, State
+from postroom.consumer.in_flight import InFlight, InFlightEvent, InFlightState
 from postroom.consumer.log import Log
 from postroom.consumer.queue_state import QueueState
 from postroom.consumer.settlement import Settlement
@@ -44,7 +44,7 @@ def delivery(tag: int, returns: int = 0) -> Delivery:
 
 def running(in_flight: InFlight) -> InFlightEvent:
     event = in_flight.arrived(delivery(1))
-    event.state = State.RUNNING
+    event.state = InFlightState.RUNNING
     return event
 
 
@@ -89,7 +89,7 @@ def test_done_while_the_connection_was_gone_is_not_run_again() -> None:
         assert session.acked == []
         again = delivery(2, returns=1)
         assert in_flight.arrived(again) is event
-        assert event.state is State.SETTLED
+        assert event.state is InFlightState.SETTLED
         settlement.resume(event)
         assert session.acked == [again]
         assert in_flight.returns_by_others(again) == 0
@@ -104,12 +104,12 @@ def test_an_acknowledgement_that_was_on_its_way_is_sent_again() -> None:
         session.acked.clear()
         again = delivery(2, returns=1)
         event = in_flight.arrived(again)
-        assert event.state is State.SETTLED
+        assert event.state is InFlightState.SETTLED
         settlement.resume(event)
         assert session.acked == [again]
         # Another event that was published with the same id runs.
         other = Delivery("q", Message("id", b"{}", {}, 1.0), 1, 3)
-        assert in_flight.arrived(other).state is State.WAITING
+        assert in_flight.arrived(other).state is InFlightState.WAITING
 
     settling(act)
 
@@ -122,7 +122,7 @@ def test_a_retry_that_waits_when_the_connection_is_lost_runs() -> None:
         retry = Message("id", b"{}", {h.GENERATION: 1}, 0.0)
         in_flight.arrived(Delivery("q", retry, 0, 2))
         in_flight.take_back()
-        assert in_flight.arrived(Delivery("q", retry, 1, 3)).state is State.WAITING
+        assert in_flight.arrived(Delivery("q", retry, 1, 3)).state is InFlightState.WAITING
 
     settling(act)
 
@@ -138,7 +138,7 @@ def test_an_event_that_was_buried_is_not_buried_again() -> None:
         await settlement.finish(10)
         in_flight.take_back()
         event = in_flight.arrived(delivery(2, returns=1))
-        assert (event.state, event.verdict) == (State.SETTLED, Ack())
+        assert (event.state, event.verdict) == (InFlightState.SETTLED, Ack())
 
     asyncio.run(run())
 
@@ -148,7 +148,7 @@ def test_what_cannot_be_put_back_costs_only_that_event(
     burials_that_fail: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is buried without its headers. If that fails too, it returns to its queue."""
-    monkeypatch.setattr(settlement, "STUCK", 0.0)
+    monkeypatch.setattr(settlement, "GIVE_BACK_DELAY", 0.0)
     tried: list[Headers] = []
 
     class Broken(Session):
@@ -229,4 +229,4 @@ def test_an_event_that_wakes_a_flow_is_not_the_acknowledged_one_before_it() -> N
             after.message.headers[h.RUNNER] = runner
         in_flight.acknowledged([before])
         in_flight.take_back()
-        assert in_flight.arrived(after).state is (State.WAITING if runner else State.SETTLED)
+        assert in_flight.arrived(after).state is (InFlightState.WAITING if runner else InFlightState.SETTLED)

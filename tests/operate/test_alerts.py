@@ -16,7 +16,7 @@ import trustme
 from postroom.errors import SettingsError
 from postroom.operate.alerts import QUIET, Incident, compare, send_alert
 from postroom.operate.run_checks import Status
-from postroom.policy.checks import Level, State
+from postroom.policy.checks import CheckState, Level
 from postroom.runtime.runtime import settings
 from tests.consumer.stage import ROOT, Stage
 from tests.smtp import MailServer
@@ -141,8 +141,8 @@ def test_the_bounds_of_each_queue_count(stage: Stage, webhook: Webhook) -> None:
     assert webhook.told == [("urgent", "backlog-burst")]
 
 
-STILL = Status(Level.CRITICAL, State.STUCK, "q", "")
-DEAD = Status(Level.WARNING, State.DEAD_LETTERS, "q", "")
+STILL = Status(Level.CRITICAL, CheckState.STUCK, "q", "")
+DEAD = Status(Level.WARNING, CheckState.DEAD_LETTERS, "q", "")
 
 
 def test_a_restart_is_no_incident_and_a_second_one_is_told_again() -> None:
@@ -162,7 +162,7 @@ def test_more_dead_letters_are_told_after_a_quiet_hour() -> None:
 
 
 def test_a_look_without_figures_changes_nothing() -> None:
-    away = Status(Level.UNKNOWN, State.NO_FIGURES, "q", "")
+    away = Status(Level.UNKNOWN, CheckState.NO_FIGURES, "q", "")
     known = {"q dead": Incident(True, 3, 1000.0), "q still": Incident(True, 0, 1000.0)}
     later = 1000.0 + 2 * QUIET
     incidents, news = compare(known, [away], {}, later)

@@ -17,7 +17,7 @@ import pytest
 
 from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
-from postroom.policy.checks import State
+from postroom.policy.checks import CheckState
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from tests.forked import Process
@@ -297,6 +297,6 @@ def test_another_user_is_told_what_to_do(tmp_path: Path) -> None:
         assert ran.stdout.endswith("\n3\n")
 
 
-@pytest.mark.parametrize("state", State)
-def test_the_runbook_has_an_entry_for_each_state(state: State) -> None:
+@pytest.mark.parametrize("state", CheckState)
+def test_the_runbook_has_an_entry_for_each_state(state: CheckState) -> None:
     assert paragraph(state.value)

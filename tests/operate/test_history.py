@@ -92,7 +92,7 @@ def test_a_busy_queue_lists_a_few_events_and_counts_the_others(stage: Stage, rea
     assert stage.stop(consumer) == 0
     history = reading()
     listed = len(history.finished("plain"))
-    assert metrics.MOST_OF_QUEUE <= listed < 1000
+    assert metrics.MAX_FINISHED_PER_QUEUE <= listed < 1000
     assert listed + history.omitted("plain") == 1000
     assert len(history.finished("other")) == 1
     assert history.today()["plain"].consumed == 1000
@@ -144,7 +144,7 @@ class Away(MemoryBroker):
 
 def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     """One record waits, and what comes later is counted for the next one."""
-    monkeypatch.setattr(metrics, "EVERY", 0.01)
+    monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
     broker, its = Away(), metrics.Metrics()
     events = [Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None) for _ in range(3)]
 

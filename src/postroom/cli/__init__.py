@@ -1,1 +1,1 @@
-"""The commands: ``postroom VERB``, and in Django ``manage.py postroom VERB``. One module for each verb."""
+"""The subcommands (verbs) of ``postroom`` and ``manage.py postroom``, one module each."""

@@ -1,4 +1,4 @@
-"""From a command's flags to the application and its broker."""
+"""Finds the application and its broker from a command's arguments."""
 
 import re
 import sys
@@ -11,14 +11,14 @@ from postroom.errors import PostroomError
 from postroom.runtime.runtime import override, settings
 from postroom.settings import DJANGO, Settings
 
-from .main import UsageError
+from .errors import UsageError
 
 
 def settings_for(args: Any) -> Settings:
-    """The settings, before the application is imported. Raises PostroomError if it belongs to a Django project and
-    nothing else names the broker."""
+    """Applies the arguments and returns the settings, without importing the application. Raises PostroomError if the
+    application belongs to a Django project and no broker is named."""
     here = str(Path.cwd())
-    # The script `postroom` starts without it. With Python's option -P nobody wants it.
+    # The `postroom` script lacks the working directory on its path. Add it, unless Python's option -P forbids that.
     if here not in sys.path and "" not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, here)
     override(app=args.app, broker=args.broker)
@@ -29,7 +29,7 @@ def settings_for(args: Any) -> Settings:
 
 
 def application_for(args: Any) -> str:
-    """The application's module, not imported yet. Raises UsageError if no application is named."""
+    """Returns the name of the application's module. Raises UsageError if no application is named."""
     app = settings_for(args).app
     if app is None:
         raise UsageError("which application? Name its module with --app MODULE or POSTROOM_APP")
@@ -37,7 +37,7 @@ def application_for(args: Any) -> str:
 
 
 def broker_for(args: Any) -> Broker:
-    """The broker. Imports the application, if one is named, for its settings and queues. Raises PostroomError."""
+    """Returns the broker, after importing the application if one is named. Raises PostroomError."""
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
@@ -54,7 +54,7 @@ def broker_for(args: Any) -> Broker:
 
 
 def broker_with_queue(args: Any) -> Broker:
-    """As ``broker_for``. Also raises UnknownQueue if there is no queue ``args.name``."""
+    """Returns the broker, and raises UnknownQueue if the queue ``args.name`` does not exist."""
     from postroom.operate.queue_names import check
 
     broker = broker_for(args)
@@ -63,8 +63,8 @@ def broker_with_queue(args: Any) -> Broker:
 
 
 def _configure_log() -> None:
-    """A command prints the error that ends it. So only ``postroom.management``, whose warnings do not end a command,
-    is shown from the log."""
+    """Silences the log, because a command prints its fatal error itself. Only the warnings of
+    ``postroom.management``, which are not fatal, are shown."""
     import logging  # --help does without
 
     logging.getLogger("postroom").addHandler(logging.NullHandler())
@@ -74,8 +74,8 @@ def _configure_log() -> None:
 
 
 def _refuse_django_project(verb: str, app: str | None) -> None:
-    """The broker is in the project's settings. The default would be a file that nobody uses."""
-    places = _places(app) if app else []
+    """Raises PostroomError in a Django project, where the default broker would be an unused file."""
+    places = _source_paths(app) if app else []
     for folder in (Path.cwd(), *(place.parent for place in places)):
         manage = folder / "manage.py"
         if not manage.is_file() or b"DJANGO_SETTINGS_MODULE" not in manage.read_bytes():
@@ -88,8 +88,8 @@ def _refuse_django_project(verb: str, app: str | None) -> None:
         )
 
 
-def _places(app: str) -> list[Path]:
-    """The folders of the application's package, or the file of its module. Empty if there is none."""
+def _source_paths(app: str) -> list[Path]:
+    """Returns the folders of the application's package, or the file of its module, without importing it."""
     found = find_spec(app.partition(".")[0])
     if found is None:
         return []
@@ -97,15 +97,15 @@ def _places(app: str) -> list[Path]:
 
 
 def _configures(place: Path) -> bool:
-    """Whether this module or package has settings of its own, so that it is an application beside the project. It is
-    not imported: if it belongs to the project, it may need Django's settings."""
+    """Returns whether the source calls ``postroom.configure``, and so is independent of the Django project. It is
+    searched as text, because importing it might need Django's settings."""
     files = place.rglob("*.py") if place.is_dir() else [place]
     return any(re.search(rb"postroom[\s\S]*\bconfigure\(", file.read_bytes()) for file in files)
 
 
 def _check_file(file: Path, current: Settings) -> None:
-    """Says which file it is, if nobody has named it: the application may use another one. Without an application, a
-    typing error in the path must not create an empty file."""
+    """Prints the path of a default SQLite file, because the application may use another. Raises PostroomError if the
+    file is missing and no application is named, so that a typo does not create an empty database."""
     by_default = current.sources["broker"] == "default"
     if not file.exists() and current.app is None:
         if by_default:

@@ -1,7 +1,6 @@
-"""Takes back events that have not started. ``postroom peek Q`` lists them with their ids.
+"""Cancels events that have not started. ``postroom peek Q`` lists them with their ids.
 
-The beginning of an id is enough if the event is delayed and no other begins like it. ``postroom stop`` ends running
-events.
+A unique prefix of the id is enough if the event is delayed. Use ``postroom stop`` for running events.
 """
 
 import sys
@@ -14,34 +13,32 @@ from postroom.printable import safe
 
 from .app_and_broker import broker_with_queue
 
-MOST = 10_000
-"""If more events are delayed, only complete ids are found."""
+MAX_DELAYED = 10_000  # if more events are delayed, ids must be given in full
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``cancel``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("ids", metavar="ID", nargs="+", help="the event's id, or its beginning")
 
 
 def run(args: Any) -> int:
-    """Cancels them. Exit status 1 if one has started, or does not exist."""
+    """Returns exit status 1 if any event has started or does not exist."""
     broker = broker_with_queue(args)
     why = "has run, is running, or does not exist"
     return for_each_id(args, broker, lambda id: cancel(broker, args.name, id), "is cancelled", why)
 
 
 def for_each_id(args: Any, broker: Broker, act: Callable[[str], bool | None], done: str, failed: str) -> int:
-    """Calls ``act`` with the id of each event that the user has named, and prints ``done`` if it returns true, and
-    ``failed`` if not. None: it may be done. Returns the exit status: 1 if one has failed."""
+    """Calls ``act`` for each id or id prefix in ``args.ids``, and prints ``done`` or ``failed``. ``act`` returns
+    whether it succeeded, or None if that is unknown. Returns exit status 1 if any call failed."""
     status = 0
     for given in args.ids:
         result = act(given)
         if result:
             print(f"{safe(given)} {done}")
             continue
-        delayed = broker.peek_delayed(args.name, MOST + 1)
-        known = delayed if len(delayed) <= MOST else []
+        delayed = broker.peek_delayed(args.name, MAX_DELAYED + 1)
+        known = delayed if len(delayed) <= MAX_DELAYED else []
         ids = sorted({message.id for _, message in known if message.id.startswith(given)})
         if len(ids) == 1 and act(ids[0]):
             print(f"{safe(ids[0])} {done}")

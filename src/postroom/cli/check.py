@@ -18,26 +18,25 @@ from postroom.operate import run_checks
 from postroom.operate.formatting import counted, span
 from postroom.operate.import_application import load
 from postroom.operate.run_checks import Measure, Outcome, Status, worst_first
-from postroom.policy.checks import Bounds, Level, State
+from postroom.policy.checks import Bounds, CheckState, Level
 from postroom.printable import safe
 from postroom.runtime.runtime import connect, settings
 
 from .app_and_broker import broker_for, settings_for
+from .errors import UsageError
 from .input import add_seconds, address
-from .main import UsageError
 from .verbs import typed
 
-OLD = 600.0
+MAX_AGE = 600.0
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``check``."""
     parser.add_argument(
         "what",
         choices=("consumers", "queues", "worker", "outbox", "live"),
         help="consumers: each queue has one. queues: events are done soon, and there are no dead letters. "
-        "worker: consumers answer and get their events. outbox: events do not wait long, and a relay runs. "
-        "live: live servers answer, and hear from the broker",
+        "worker: consumers answer and receive events. outbox: events do not wait long, and a relay runs. "
+        "live: live servers answer, and are connected to the broker",
     )
     parser.add_argument(
         "names",
@@ -49,7 +48,7 @@ def add_arguments(parser: Any) -> None:
         "--burst",
         metavar="W,C",
         type=_pair,
-        help="WARNING and CRITICAL if the events need longer than this, and the queue was empty recently",
+        help="WARNING and CRITICAL thresholds for the estimated drain time, if the queue was empty recently",
     )
     parser.add_argument(
         "--steady", metavar="W,C", type=_pair, help="the same, if the queue has not been empty recently"
@@ -69,11 +68,11 @@ def add_arguments(parser: Any) -> None:
     add_seconds(parser, "--critical", critical, "only for outbox: CRITICAL if an event has waited longer")
     parser.add_argument("--cron", metavar="FILE", help="also write the result into a file, for a passive check")
     parser.add_argument("--cron-read", metavar="FILE", help="check nothing, and print the result in such a file")
-    add_seconds(parser, "--max-age", OLD, "with --cron-read: an older file is UNKNOWN")
+    add_seconds(parser, "--max-age", MAX_AGE, "with --cron-read: an older file is UNKNOWN")
 
 
 def run(args: Any) -> int:
-    """Prints the result. Returns the plugin's exit status."""
+    """Prints the result and returns the plugin's exit status."""
     if args.cron_read is not None:
         if args.cron is not None:
             raise UsageError("give --cron to write a file, or --cron-read to read one")
@@ -87,7 +86,7 @@ def run(args: Any) -> int:
             _write(Path(args.cron), outcome.level, head)
         except OSError as error:
             why = f"the state cannot be written to {args.cron}: {error}"
-            outcome = Outcome([Status(Level.UNKNOWN, State.CANNOT_CHECK, "all queues", why)], [])
+            outcome = Outcome([Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
             head, *details = _lines(args.what, outcome)
     print("\n".join([head, *details]))
     return outcome.level
@@ -98,11 +97,11 @@ def _outcome(args: Any) -> Outcome:
     try:
         return own.get(args.what, _of_queues)(args)
     except BrokerError as error:
-        why, level, state = str(error), Level.CRITICAL, State.NO_BROKER
+        why, level, state = str(error), Level.CRITICAL, CheckState.NO_BROKER
         if forbidden := _forbidden_file():
-            why, level, state = forbidden, Level.UNKNOWN, State.CANNOT_CHECK
+            why, level, state = forbidden, Level.UNKNOWN, CheckState.CANNOT_CHECK
     except PostroomError as error:
-        why, level, state = str(error), Level.UNKNOWN, State.CANNOT_CHECK
+        why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
     about = args.what if args.what in own else run_checks.all_of(args.names)
     return Outcome([Status(level, state, about, why, "postroom doctor")], [])
 
@@ -141,12 +140,12 @@ def _of_live_servers(args: Any) -> Outcome:
         load(current.app)
         if settings().live_secret is None:
             what = "not used, as there is no setting live_secret"
-            return Outcome([Status(Level.OK, State.FINE, "live events", what)], [], "not used")
+            return Outcome([Status(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
     return run_checks.live(places or [("127.0.0.1", settings().live_port)])
 
 
 def _forbidden_file() -> str | None:
-    """What to do if this user may not use the SQLite file."""
+    """Returns advice if this user has no permission to use the SQLite file, and otherwise None."""
     from postroom.brokers.sqlite.faults import usable
 
     file = connect(settings().broker).file
@@ -190,7 +189,7 @@ def _measure(measure: Measure) -> str:
 
 
 def _write(path: Path, level: Level, head: str) -> None:
-    """Replaces the file by one line, ``epoch|status|STATE|text``. Raises OSError."""
+    """Atomically replaces the file with the line ``epoch|status|STATE|text``. Raises OSError."""
     line = f"{int(time.time())}|{level.value}|{level.name}|{head.replace('|', '/')}\n"
     number, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
@@ -215,7 +214,7 @@ def _read(path: Path, what: str, most: float) -> tuple[int, str]:
 
 
 def _old(what: str, why: str) -> tuple[int, str]:
-    status = Status(Level.UNKNOWN, State.OLD_FILE, "all queues", why, f"postroom check {what}")
+    status = Status(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
     return Level.UNKNOWN.value, f"POSTROOM {what.upper()} UNKNOWN - {_sentence(status)}"
 
 

@@ -1,6 +1,6 @@
-"""Serves pages that show all queues and their consumers, and repair what has failed, until SIGTERM.
+"""Serves the web dashboard, where you can inspect queues and consumers and retry failed events, until SIGTERM.
 
-It prints their address, with a new token that opens them. A Django project shows these pages by itself.
+Prints the dashboard's URL with a new access token. A Django project serves the dashboard itself.
 """
 
 import importlib
@@ -12,12 +12,11 @@ from postroom.errors import PostroomError
 from postroom.settings import DJANGO
 
 from .app_and_broker import broker_for, settings_for
+from .errors import UsageError
 from .input import address, url
-from .main import UsageError
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``dashboard``."""
     parser.add_argument(
         "--listen",
         metavar="[HOST:]PORT",
@@ -28,7 +27,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Serves until SIGTERM or Ctrl-C."""
     if args.app == DJANGO:
         raise UsageError(
             "a Django project shows the dashboard itself: add path("

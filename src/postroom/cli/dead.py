@@ -1,9 +1,8 @@
 """Lists, shows, requeues or drops dead letters.
 
 ``dead`` counts them by queue and error. ``dead list Q`` lists those of a queue. ``dead show Q ID`` shows one with its
-payload and traceback. ``dead requeue Q`` and ``dead drop Q`` take ids, ``--error TEXT``,
-``--payload TEXT`` or ``--all``. The beginning of an id is enough if it is unique. With one of the two texts, Q can be
-left out: then they go through all queues.
+payload and traceback. ``dead requeue Q`` and ``dead drop Q`` take ids, ``--error TEXT``, ``--payload TEXT`` or
+``--all``. A unique prefix of an id is enough. With ``--error`` or ``--payload`` you can omit Q to search all queues.
 """
 
 import sys
@@ -20,13 +19,12 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message
 
 from .app_and_broker import broker_for, broker_with_queue
+from .errors import UsageError
 from .input import confirmed, positive
-from .main import UsageError
 from .output import Progress, table
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``dead``."""
     parser.add_argument(
         "action",
         choices=("list", "show", "requeue", "drop"),
@@ -51,7 +49,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Does the action."""
     _check_arguments(args)
     broker = broker_for(args) if args.name is None else broker_with_queue(args)
     if args.action == "list":
@@ -79,7 +76,7 @@ def _check_arguments(args: Any) -> None:
 
 
 def _chooser(args: Any) -> dead.Chooser:
-    """For all arguments except ids."""
+    """Returns the filter for ``--error``, ``--payload`` or ``--all``. Ids are handled separately."""
     if args.error is not None:
         return dead.with_error(args.error)
     return dead.everything if args.payload is None else dead.with_payload(args.payload)

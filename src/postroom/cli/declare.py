@@ -1,7 +1,7 @@
 """Creates the application's queues in the broker, if they do not exist.
 
-You need it only if the RabbitMQ accounts of your publishers and workers may not create queues. Run it with one that
-may.
+You need this only if the RabbitMQ accounts of your publishers and workers lack the privilege to create queues. Run it
+with an account that has it.
 """
 
 from collections.abc import Iterator
@@ -21,12 +21,11 @@ from .app_and_broker import broker_for
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``declare``."""
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
 
 
 def run(args: Any) -> None:
-    """Prints the name of each queue, and of the streams for metrics, live events and schedules."""
+    """Declares the queues, and the streams for metrics, live events and schedules, and prints their names."""
     broker = broker_for(args)
     for name in args.names:
         check(broker, name)
@@ -43,7 +42,7 @@ def run(args: Any) -> None:
 
 
 def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
-    """Those of these queues, or all that are used."""
+    """Yields the names of the streams that these queues need, or of all streams in use if no queue is given."""
     if not queues:
         yield from (METRICS, FINISHED)
         if settings().live_secret is not None:

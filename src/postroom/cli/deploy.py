@@ -9,7 +9,6 @@ OUTPUTS = ("supervisor", "systemd", "cron", "nagios", "prometheus")
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``deploy``."""
     parser.add_argument("output", choices=OUTPUTS, help="the program that will read the file")
     parser.add_argument("--user", metavar="NAME", help="the user that runs the processes; you by default")
     parser.add_argument(
@@ -19,7 +18,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the file."""
     app = application_for(args)
     from postroom.operate import deploy
 

@@ -14,12 +14,11 @@ COLOURS = {"ok": "32", "warning": "33", "problem": "31"}
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``doctor``."""
     parser.add_argument("--json", action="store_true", help="print one JSON object per finding")
 
 
 def run(args: Any) -> int:
-    """Prints the findings. Exit status 1 if one is a problem."""
+    """Prints the findings, and returns exit status 1 if any is a problem."""
     settings_for(args)
     problems = 0
     for finding in diagnose():

@@ -1,15 +1,15 @@
-"""The paragraphs of ``troubleshooting.md`` for a terminal: what a check's state means, and what to do."""
+"""``postroom help STATE``: prints the explanation of a check's state from ``troubleshooting.md``."""
 
 import re
 from pathlib import Path
 
-from postroom.policy.checks import State
+from postroom.policy.checks import CheckState
 
-STATES = [state.value for state in State] + ["no-metrics"]
+STATES = [state.value for state in CheckState] + ["no-metrics"]
 
 
 def paragraph(state: str) -> str:
-    """What the page says about this state, one of ``STATES``."""
+    """Returns the section about one of ``STATES``, without links and bold marks."""
     page = Path(__file__).with_name("troubleshooting.md").read_text("utf-8")
     found = re.search(rf"^### {state}\n\n(.*?)\n*(?=^#)", page, re.MULTILINE | re.DOTALL)
     assert found is not None

@@ -1,7 +1,7 @@
-"""Shows the flows that have not ended: their state, for how long they are in it, and what they wait for.
+"""Shows unfinished flows: their state, how long they have been in it, and what they wait for.
 
-Without a queue it counts them. With an id, or its beginning, it shows the steps of one flow, and what has failed. A
-flow that has not done a step yet is an ordinary event: see ``postroom peek Q``.
+Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow. A flow that has not
+completed a step yet is an ordinary event: see ``postroom peek Q``.
 """
 
 from typing import Any
@@ -24,7 +24,6 @@ LABELS = {"dead": "reason", "waiting": "waits for", "running": "now", "sleeping"
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``flows``."""
     parser.add_argument("name", metavar="Q", nargs="?", help="the queue; without it, all queues")
     parser.add_argument("id", metavar="ID", nargs="?", help="the flow's id, or its beginning")
     parser.add_argument(
@@ -34,7 +33,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints numbers, a list, or one flow."""
     if args.name is None:
         return _count(broker_for(args), args)
     broker = broker_with_queue(args)

@@ -1,4 +1,4 @@
-"""What users type: arguments, and answers to a question."""
+"""Argument parsing and confirmation prompts."""
 
 import argparse
 import sys
@@ -6,19 +6,18 @@ from typing import Any, NoReturn
 
 from postroom.url import masked
 
-from .main import UsageError
+from .errors import UsageError
 
 
 class Parser(argparse.ArgumentParser):
     """Masks the passwords of URLs in its error messages."""
 
     def error(self, message: str) -> NoReturn:
-        """Prints the usage and the message, and exits with status 2."""
         super().error(masked(message))
 
 
 def positive(text: str) -> int:
-    """A whole number of at least 1."""
+    """Parses an integer of at least 1."""
     number = int(text)
     if number < 1:
         raise argparse.ArgumentTypeError("give a whole number, 1 or more")
@@ -26,13 +25,13 @@ def positive(text: str) -> int:
 
 
 def add_seconds(parser: Any, name: str, default: float, help: str) -> None:
-    """Adds a flag for a time, of an hour at most."""
+    """Adds an option that takes a duration of at most an hour."""
     help += "; %(default)g by default"
     parser.add_argument(name, metavar="SECONDS", type=seconds, default=default, help=help)
 
 
 def seconds(text: str) -> float:
-    """From 0 to an hour."""
+    """Parses a number of seconds, from 0 to 3600."""
     number = float(text)
     if not 0 <= number <= 3600:
         raise argparse.ArgumentTypeError("give seconds, from 0 to 3600")
@@ -40,7 +39,7 @@ def seconds(text: str) -> float:
 
 
 def address(text: str) -> tuple[str, int]:
-    """``PORT`` or ``HOST:PORT``, by default on 127.0.0.1."""
+    """Parses ``PORT`` or ``HOST:PORT``. The default host is 127.0.0.1."""
     host, _, port = text.rpartition(":")
     if not port.isdigit() or not 0 < int(port) < 65536:
         raise argparse.ArgumentTypeError("give a port, or HOST:PORT")
@@ -48,14 +47,12 @@ def address(text: str) -> tuple[str, int]:
 
 
 def url(host: str, port: int) -> str:
-    """``http://HOST:PORT``, where an IPv6 address has brackets."""
+    """Returns ``http://HOST:PORT``, with brackets around an IPv6 address."""
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
 
 
 def confirmed(question: str, yes: bool) -> bool:
-    """Asks before events are deleted. ``yes``: the flag ``--yes``, which skips the question.
-
-    Raises UsageError if standard input is no terminal."""
+    """Asks the user to confirm a deletion, unless ``yes`` is set. Raises UsageError if stdin is not a terminal."""
     if yes:
         return True
     if not sys.stdin.isatty():

@@ -18,18 +18,16 @@ log = logging.getLogger("postroom.live")
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``live``."""
     parser.add_argument(
         "--listen",
         metavar="[HOST:]PORT",
         type=address,
-        help="where browsers, or the web server before them, connect; by default the port in live_url, or 8001",
+        help="the address for browsers or your reverse proxy; by default the port in live_url, or 8001",
     )
     parser.add_argument("--json", action="store_true", help="log one JSON object per line")
 
 
 def run(args: Any) -> None:
-    """Serves until SIGTERM or Ctrl-C."""
     app = application_for(args)
     from postroom.operate.import_application import load
     from postroom.runtime.runtime import broker, settings

@@ -10,9 +10,9 @@ from .verbs import typed
 
 
 def log_to_stderr(as_json: bool = False, verbose: bool = False) -> LogStyle:
-    """Writes Postroom's log to stderr: ``12:00:01 warning invites 01J… attempt 2 failed …``. If stderr is no
-    terminal, lines begin with the date. ``as_json``: one JSON object per line. ``verbose``: also logs each finished
-    event. Returns what the lines look like."""
+    """Sends Postroom's log to stderr, and returns the style of its lines. Lines begin with the time, and also the
+    date if stderr is not a terminal. ``as_json`` writes one JSON object per line. ``verbose`` logs each finished
+    event."""
     style = LogStyle(as_json, "%H:%M:%S") if sys.stderr.isatty() else LogStyle(as_json)
     handler = logging.StreamHandler()
     handler.setFormatter(Lines(style, _described))
@@ -24,7 +24,7 @@ def log_to_stderr(as_json: bool = False, verbose: bool = False) -> LogStyle:
 
 
 FIELDS = ("queue", "event", "attempt", "next_try")
-"""What a record may have besides its message. ``next_try``: seconds from now."""
+"""The extra attributes of a log record that JSON lines include. ``next_try`` is in seconds from now."""
 
 
 def _described(record: logging.LogRecord) -> tuple[str, dict[str, Any]]:

@@ -1,8 +1,8 @@
-"""``postroom VERB``: finds the verb's module, parses its arguments, runs it, and turns errors into one line.
+"""``postroom VERB``: finds the subcommand's module, parses its arguments, runs it, and prints errors as one line.
 
-A verb is an entry of ``VERBS``, and a module ``postroom.cli.VERB`` with ``add_arguments(parser)`` and
-``run(args)``, which returns the exit status if that is not always 0.
-Only the chosen one is imported, so that commands start fast.
+A subcommand (verb) is an entry of ``VERBS`` and a module ``postroom.cli.VERB``. The module's docstring is its help
+text. It defines ``add_arguments(parser)``, and ``run(args)``, which returns the exit status, or None for 0. Only the
+chosen module is imported, so that commands start fast.
 """
 
 import codecs
@@ -17,11 +17,8 @@ from typing import Any
 from postroom.errors import PostroomError, did_you_mean
 from postroom.url import is_text, masked
 
-from .verbs import VERBS
-
-
-class UsageError(Exception):
-    """A command was given wrong arguments. The message says what is right. Exit status 2."""
+from .errors import UsageError
+from .verbs import VERBS, typed
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -62,12 +59,12 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def verb_module(name: str) -> ModuleType:
-    """The module of the verb: one of ``VERBS``."""
+    """Imports and returns the module of a subcommand."""
     return importlib.import_module(f"postroom.cli.{name}")
 
 
 def add_common_arguments(parser: Any) -> None:
-    """The arguments of every verb. Django's commands add only ``--broker``: the application is the project."""
+    """Adds the arguments that every subcommand has."""
     parser.add_argument(
         "--app",
         metavar="MODULE",
@@ -77,16 +74,14 @@ def add_common_arguments(parser: Any) -> None:
 
 
 def add_broker_argument(parser: Any) -> None:
-    """``--broker URL``."""
+    """Adds ``--broker``. Django's commands take no ``--app``, because the application is the project."""
     parser.add_argument(
         "--broker", metavar="URL", help="the broker; overrides POSTROOM_BROKER and the application's settings"
     )
 
 
 def run_verb(verb: ModuleType, args: Any) -> int:
-    """Runs a verb and returns its exit status. Postroom's own errors become one line on stderr.
-
-    In a Django project ``args.app`` is ``"django"``."""
+    """Runs a subcommand and returns its exit status. Prints Postroom's own errors as one line on stderr."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed, as by >&-: a file that is opened later would get what is printed
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123
@@ -120,12 +115,12 @@ def run_verb(verb: ModuleType, args: Any) -> int:
 
 
 def _discard_output() -> None:
-    """What is still in the buffer must not fail again at exit."""
+    """Redirects stdout to /dev/null, so that flushing its buffer at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:
-    """The characters as JSON escapes them, because some lines are JSON."""
+    """Replaces characters that cannot be encoded with JSON escapes, which keeps JSON output valid."""
     from postroom.printable import json_escaped
 
     assert isinstance(error, UnicodeEncodeError)
@@ -144,7 +139,7 @@ postroom VERB --help explains a verb, and postroom help STATE what a check says,
 
 
 def _explain(topic: str) -> int:
-    """``postroom help TOPIC``: a verb, or a state such as ``stuck``, which has a paragraph in troubleshooting.md."""
+    """Prints the help for a subcommand, or the explanation of a check's state, such as ``stuck``."""
     from .explain import STATES, paragraph
 
     topic = topic.strip("[]")  # as it stands in an alert
@@ -158,8 +153,6 @@ def _explain(topic: str) -> int:
 
 def _complain(sentence: str, status: int) -> int:
     from postroom.printable import safe_lines
-
-    from .verbs import typed
 
     print(f"postroom: {safe_lines(typed(sentence))}", file=sys.stderr)
     return status

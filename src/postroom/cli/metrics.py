@@ -1,4 +1,4 @@
-"""Prints all numbers in Prometheus's text format: of the queues, the consumers on all hosts, and the outbox."""
+"""Prints the metrics of the queues, of the consumers on all hosts and of the outbox, in Prometheus's text format."""
 
 import asyncio
 import signal
@@ -13,12 +13,10 @@ from .app_and_broker import broker_for
 from .input import address, url
 
 LISTEN: Final = ("127.0.0.1", 8009)
-PATIENCE: Final = 30.0
-"""Seconds to read what the consumers have written today."""
+READ_TIMEOUT: Final = 30.0  # seconds to read today's metrics from the broker
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``metrics``."""
     parser.add_argument(
         "--serve",
         metavar="[HOST:]PORT",
@@ -30,7 +28,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the numbers once, or serves them."""
     broker = broker_for(args)
     from postroom.operate import prometheus
     from postroom.operate.history import History
@@ -40,8 +37,8 @@ def run(args: Any) -> None:
         if args.serve is not None:
             asyncio.run(_serve(args.serve, lambda: prometheus.read(broker, history), prometheus.KIND))
             return
-        if not history.wait(PATIENCE):
-            why = first_line(history.problem) or f"it takes longer than {PATIENCE:g} s"
+        if not history.wait(READ_TIMEOUT):
+            why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
             print(f"postroom: what the consumers have counted cannot be read: {why}", file=sys.stderr)
         print(prometheus.read(broker, history), end="")
     finally:

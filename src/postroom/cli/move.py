@@ -1,4 +1,4 @@
-"""Moves all events and dead letters from another broker into this one. Use it when you change the setting broker.
+"""Moves all events and dead letters from another broker into this one. Use it when you change the broker setting.
 
 Stop the workers of the other broker first. You can interrupt the command and run it again.
 """
@@ -20,13 +20,11 @@ from .output import Progress
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``move``."""
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
     parser.add_argument("--from", metavar="URL", dest="source", required=True, help="the broker to empty")
 
 
 def run(args: Any) -> None:
-    """Prints for each queue how many were moved."""
     new = broker_for(args)
     current = settings()
     in_database = names_database(args.source)

@@ -8,8 +8,8 @@ from postroom.operate.formatting import clipped
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = (), fit: bool = False) -> str:
-    """Rows in columns under ``heads``; empty without rows. ``right``: the columns that are aligned right. ``fit``: on
-    a terminal, cuts lines that are too long."""
+    """Formats the rows as a table, or returns "" if there are none. ``right`` lists the right-aligned columns.
+    ``fit`` truncates lines to the width of the terminal."""
     if not rows:
         return ""
     widths = [max(len(row[column]) for row in (heads, *rows)) for column in range(len(heads))]
@@ -22,7 +22,7 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[i
 
 
 class Progress:
-    """Shows a growing number on a terminal, until the end of the ``with`` block."""
+    """Shows a running count on the terminal, and erases it at the end of the ``with`` block."""
 
     def __init__(self, noun: str) -> None:
         self._noun = noun
@@ -40,7 +40,7 @@ class Progress:
         self.wipe()
 
     def wipe(self) -> None:
-        """Removes the number, so that something else can be printed."""
+        """Erases the count, so that something else can be printed."""
         if self._shown:
             self._shown = False
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)

@@ -7,11 +7,9 @@ from .verbs import typed
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``pause``."""
     parser.add_argument("name", metavar="Q", help="the queue")
 
 
 def run(args: Any) -> None:
-    """Pauses the queue."""
     broker_with_queue(args).pause(args.name)
     print(typed(f"{args.name} is paused; to go on: postroom resume {args.name}"))

@@ -1,7 +1,7 @@
 """Shows the events that wait in a queue, oldest first, without consuming them.
 
-With ``--delayed`` it shows those that are not due yet, the next ones first, and the errors of those that have failed,
-with each different traceback once.
+With ``--delayed``, shows the events that are not due yet, soonest first, with their last errors. Each distinct
+traceback is printed once.
 """
 
 import time
@@ -18,12 +18,10 @@ from .app_and_broker import broker_with_queue
 from .input import positive
 from .output import table
 
-MOST_ERROR = 60
-"""Characters of an error that are shown, so that there is room for the payload. ``--json`` has all."""
+MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows the full error
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``peek``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("-n", metavar="N", type=positive, default=10, help="how many; %(default)s by default")
     parser.add_argument("--delayed", action="store_true", help="show the events that are not due yet")
@@ -31,7 +29,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints a line for each event."""
     broker = broker_with_queue(args)
     if args.delayed:
         _show_delayed(args, broker.peek_delayed(args.name, args.n))
@@ -63,7 +60,7 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
 
 
 def _delayed_row(queue: str, seconds: float, message: Message) -> list[str]:
-    error = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), MOST_ERROR) or UNKNOWN
+    error = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), MAX_ERROR_LENGTH) or UNKNOWN
     return [safe(message.id), span(seconds), str(event_of(queue, message).attempt), error, payload(message.body)]
 
 

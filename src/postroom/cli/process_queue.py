@@ -11,12 +11,11 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``process_queue``."""
     which = parser.add_mutually_exclusive_group(required=True)
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
-    add_seconds(parser, "--grace", 8.0, "time for events in hand to finish, at a stop or after their time limit")
+    add_seconds(parser, "--grace", 8.0, "time for running events to finish, at shutdown or after their time limit")
     parser.add_argument(
         "--each", action="store_true", help="print a line for each finished event, even if stdout is no terminal"
     )
@@ -36,7 +35,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> int:
-    """Consumes until it is stopped. Only the executors import the application, unless ``--in-process`` is given."""
+    """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
     app = application_for(args)
     queues: Choice = "all" if args.all else "shared" if args.shared else list(args.queue)
     flags = {} if args.broker is None else {"broker": args.broker}
@@ -65,6 +64,6 @@ def run(args: Any) -> int:
 
 
 async def _watch(*given: Any) -> None:
-    from postroom.operate.alerts import watch  # only with this setting
+    from postroom.operate.alerts import watch  # imported only if the setting alerts is used
 
     await watch(*given)

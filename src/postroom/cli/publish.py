@@ -15,23 +15,22 @@ from postroom.queues.queue import Queue
 from postroom.wire.codec import BadBody, parse
 
 from .app_and_broker import broker_for
-from .main import UsageError
+from .errors import UsageError
 
-LONGEST_LINE = 1 << 24
+MAX_LINE_LENGTH = 1 << 24
 EACH_LINE = "each line is one event (jq -c . FILE writes a value in one line, jq -c '.[]' FILE each value of a list)"
 
 Lines = list[tuple[int, bytes]]
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``publish``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("json", metavar="JSON", nargs="?", help="the payload; without it, lines are read from stdin")
     parser.add_argument(
         "--delay", metavar="SECONDS", type=float, default=0.0, help="the event is due after this time"
     )
     parser.add_argument(
-        "--urgent", action="store_true", help="the event overtakes those that wait and are not urgent"
+        "--urgent", action="store_true", help="the event overtakes waiting events that are not urgent"
     )
     parser.add_argument(
         "--event-id", metavar="ID", help="the event's id, so that you can publish the same event again"
@@ -39,8 +38,7 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Prints the id of the event, or how many were published. Stops at a bad line; the lines before it are
-    published."""
+    """Prints the event's id, or the number of events. Stops at a bad line, after publishing the earlier ones."""
     broker = broker_for(args)
     if registry.queues():
         declared = registry.queue(args.name)
@@ -68,7 +66,7 @@ def run(args: Any) -> None:
 
 
 def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
-    """Numbered lines, as many at a time as have arrived, so that events of a slow writer do not wait."""
+    """Yields numbered lines in batches, as soon as they arrive, so that a slow writer's events are not held back."""
     number = 0
     rest = b""
     data = read()
@@ -81,12 +79,12 @@ def _windows(read: Callable[[], bytes]) -> Iterator[Lines]:
         lines = (rest + data).splitlines(keepends=True)
         # A line that ends in \r may still get its \n.
         rest = lines.pop() if lines and not ended and not lines[-1].endswith(b"\n") else b""
-        texts = (line.removeprefix(BOM_UTF8) for line in lines)  # each file that was put together may have one
+        texts = (line.removeprefix(BOM_UTF8) for line in lines)  # concatenated files may each have a BOM
         if window := [(place, text) for place, text in enumerate(texts, number + 1) if text.strip()]:
             yield window
         number += len(lines)
-        if len(rest) > LONGEST_LINE:
-            raise PostroomError(f"line {number + 1} is over {LONGEST_LINE} bytes: {EACH_LINE}")
+        if len(rest) > MAX_LINE_LENGTH:
+            raise PostroomError(f"line {number + 1} is over {MAX_LINE_LENGTH} bytes: {EACH_LINE}")
         if not ended:
             data = read()
 

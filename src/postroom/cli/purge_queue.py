@@ -1,4 +1,4 @@
-"""Deletes the events that wait in a queue, or its dead letters. Events in hand stay."""
+"""Deletes the events that wait in a queue, or its dead letters. Events that consumers hold are not deleted."""
 
 import sys
 from typing import Any
@@ -11,14 +11,13 @@ from .input import confirmed
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``purge_queue``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("--dead", action="store_true", help="delete the queue's dead letters instead")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(args: Any) -> int:
-    """Asks, deletes, and prints how many. Exit status 1 if the answer was no."""
+    """Returns exit status 1 if the user does not confirm."""
     broker = broker_with_queue(args)
     noun = "dead letter" if args.dead else "event"
     figures = broker.figures(args.name)

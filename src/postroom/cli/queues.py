@@ -15,43 +15,40 @@ from postroom.operate.outbox import look
 from postroom.operate.queue_names import overdue
 from postroom.operate.run_checks import declared_bounds, judged
 from postroom.outbox.database import Waiting
-from postroom.policy.checks import State, working
+from postroom.policy.checks import CheckState, working
 from postroom.printable import json_line, safe
 from postroom.relay.sources import sources
 
 from .app_and_broker import broker_for
 from .output import table
 
-EVERY = 2.0
-"""Seconds between two looks of ``--watch``."""
-CLEAR = "\x1b[H\x1b[J"
-"""Clears a terminal."""
+WATCH_INTERVAL = 2.0  # seconds
+CLEAR = "\x1b[H\x1b[J"  # clears a terminal
 HEADS = ("QUEUE", "READY", "IN HAND", "RUNNING FOR", "CONSUMERS", "DELAYED", "DEAD", "OLDEST", "RATE", "TO CLEAR", "")
 
 REMARKS = {
-    State.PAUSED: "PAUSED",
-    State.FAILING: "EVERY EVENT FAILS",
-    State.NEEDS_NEWER_CODE: "EVENTS WAIT FOR NEWER CODE",
-    State.STUCK: "NO PROGRESS",
+    CheckState.PAUSED: "PAUSED",
+    CheckState.FAILING: "WATCH_INTERVAL EVENT FAILS",
+    CheckState.NEEDS_NEWER_CODE: "EVENTS WAIT FOR NEWER CODE",
+    CheckState.STUCK: "NO PROGRESS",
 }
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``queues``."""
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
     parser.add_argument("--json", action="store_true", help="print one JSON object; times are in seconds")
-    parser.add_argument("--watch", action="store_true", help="show the numbers again every 2 seconds, until Ctrl-C")
+    parser.add_argument("--watch", action="store_true", help="refresh every 2 seconds, until Ctrl-C")
 
 
 def run(args: Any) -> int:
-    """Prints the table. Exit status 1 if the broker did not answer for a queue."""
+    """Prints the table, and returns exit status 1 if the broker did not answer for some queue."""
     broker = broker_for(args)
     while args.watch:
         try:
             _show(broker, args)
         except BrokerError as error:
             print(f"{CLEAR if sys.stdout.isatty() else ''}{first_line(str(error))}", flush=True)
-        time.sleep(EVERY)
+        time.sleep(WATCH_INTERVAL)
     return _show(broker, args)
 
 
@@ -122,10 +119,10 @@ def _row(state: ListedQueue) -> list[str]:
 
 
 def _remark(state: ListedQueue) -> str:
-    """What the check ``worker`` would complain about, unless a column shows it, and what is in no column."""
+    """Returns the last column: problems from the check ``worker`` that no other column shows, and waiting flows."""
     (status,) = judged(state, [working], declared_bounds(state.queue))
     remark = REMARKS.get(status.state, "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
-    if status.state is State.LONG_RUNNING and state.running:
+    if status.state is CheckState.LONG_RUNNING and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
     return ", ".join(filter(None, (remark, flows)))

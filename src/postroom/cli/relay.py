@@ -14,7 +14,6 @@ log = logging.getLogger("postroom")
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``relay``."""
     parser.add_argument("--json", action="store_true", help="log one JSON object per line")
     parser.add_argument(
         "--create-tables",
@@ -24,7 +23,6 @@ def add_arguments(parser: Any) -> None:
 
 
 def run(args: Any) -> None:
-    """Publishes until SIGTERM or Ctrl-C."""
     app = application_for(args)
     from postroom.child_processes import hear_signals
     from postroom.operate.import_application import load

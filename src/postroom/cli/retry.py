@@ -1,7 +1,7 @@
 """Runs delayed events now. ``postroom peek Q --delayed`` lists them with their ids and errors.
 
-``--all`` takes all that have failed, and those that the queue's limits have postponed. It leaves those that were only
-published with a delay. The beginning of an id is enough if it is unique.
+``--all`` selects the events that have failed or that the queue's limits have postponed, but not those that were only
+published with a delay. A unique prefix of an id is enough.
 """
 
 from typing import Any
@@ -11,18 +11,17 @@ from postroom.wire.headers import was_rescheduled
 
 from .app_and_broker import broker_with_queue
 from .cancel import for_each_id
-from .main import UsageError
+from .errors import UsageError
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``retry``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("ids", metavar="ID", nargs="*", help="the event's id, or its beginning")
     parser.add_argument("--all", action="store_true", help="all that have failed or that limits have postponed")
 
 
 def run(args: Any) -> int:
-    """Makes them due. Exit status 1 if one is not delayed."""
+    """Makes the events due, and returns exit status 1 if any of them is not delayed."""
     if args.all == bool(args.ids):
         raise UsageError("which events? postroom retry takes ids or --all")
     broker = broker_with_queue(args)

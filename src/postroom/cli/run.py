@@ -1,4 +1,4 @@
-"""Runs the workers of all queues and the other programs of the settings, and restarts those that end."""
+"""Runs the workers of all queues and the other programs in the settings, and restarts any that exit."""
 
 import os
 from typing import Any
@@ -8,21 +8,19 @@ from .input import add_seconds
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``run``."""
     parser.add_argument(
         "--reload",
         action="store_true",
         help="reload the workers' code when a Python file is saved (needs watchfiles)",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
-    add_seconds(parser, "--grace", 8.0, "time for events in hand to finish at a stop")
+    add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
 
 
 def run(args: Any) -> None:
-    """Runs until SIGTERM or Ctrl-C."""
     app = application_for(args)
     if args.broker is not None:
-        os.environ["POSTROOM_BROKER"] = args.broker  # not as an argument: every user can see those
+        os.environ["POSTROOM_BROKER"] = args.broker  # an argument would be visible to every user
     import asyncio
 
     from postroom.child_processes import hear_signals

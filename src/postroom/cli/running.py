@@ -1,4 +1,4 @@
-"""Shows which events run now, in the consumers on all hosts, for how long, and how far they are."""
+"""Shows the events that are running on all hosts, with their run time and progress."""
 
 import sys
 from typing import Any
@@ -15,14 +15,13 @@ from .verbs import typed
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``running``."""
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
     parser.add_argument("--json", action="store_true", help="print one JSON object per event; times are in seconds")
 
 
 def run(args: Any) -> None:
-    """Prints a line for each event, the longest first, and one for each consumer that has none. Then the stacks of
-    workers that have run for long. On stderr it names the queues whose consumers have not all answered."""
+    """Prints the running events, longest first, then idle consumers, then the stacks of long-running workers. Names
+    on stderr the queues for which some consumer did not answer."""
     listed = listing(broker_for(args), args.names, [])
     reports = [report for state in listed.queues for report in state.reports]
     running = [(each, report) for report in reports for each in report.running]

@@ -1,7 +1,6 @@
-"""Lists the periodic events of the application: when each was published last, and when the next one is due.
+"""Lists the application's schedules, with the times of their latest and next events.
 
-``schedule run NAME`` publishes one now, beside the schedule. NAME is its queue or, if the schedule is in the
-database, its name.
+``schedule run NAME`` publishes an extra event now. NAME is the queue or, for a schedule in the database, its name.
 """
 
 from typing import Any
@@ -11,19 +10,17 @@ from postroom.operate.schedule_list import planned, publish_now
 from postroom.printable import json_line, safe
 
 from .app_and_broker import broker_for
-from .main import UsageError
+from .errors import UsageError
 from .output import table
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``schedule``."""
     parser.add_argument("action", choices=("list", "run"), nargs="?", default="list", help="what to do")
     parser.add_argument("name", metavar="NAME", nargs="?", help="the schedule (run)")
     parser.add_argument("--json", action="store_true", help="print one JSON object per schedule (list)")
 
 
 def run(args: Any) -> None:
-    """Prints the list, or the id of the event."""
     broker = broker_for(args)
     if args.action == "run":
         if args.name is None:

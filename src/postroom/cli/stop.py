@@ -1,6 +1,6 @@
 """Stops running events. ``postroom running`` lists them with their ids.
 
-They become dead letters, with the place where their worker was. Each can be requeued: postroom dead requeue.
+Each becomes a dead letter with its worker's traceback. To run it again, use postroom dead requeue.
 """
 
 import sys
@@ -13,13 +13,12 @@ from .app_and_broker import broker_with_queue
 
 
 def add_arguments(parser: Any) -> None:
-    """The arguments of ``stop``."""
     parser.add_argument("name", metavar="Q", help="the queue")
     parser.add_argument("ids", metavar="ID", nargs="+", help="the event's id")
 
 
 def run(args: Any) -> int:
-    """Asks their consumers. Exit status 1 if none has one of them."""
+    """Asks the consumers to stop the events, and returns exit status 1 if any cannot be stopped."""
     broker = broker_with_queue(args)
     status = 0
     for event in args.ids:

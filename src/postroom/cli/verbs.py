@@ -1,4 +1,4 @@
-"""All commands, and how users of this project type them."""
+"""The list of subcommands, and their spelling in a Django project."""
 
 import re
 
@@ -18,15 +18,15 @@ VERBS = {
     "flows": "show the flows that have not ended, and the steps of one",
     "stop": "stop a running event, and keep it as a dead letter",
     "dashboard": "show and repair all queues in the browser; for applications without Django",
-    "metrics": "print or serve all numbers for Prometheus",
+    "metrics": "print or serve all metrics for Prometheus",
     "peek": "show events without consuming them",
     "retry": "run delayed events now, without waiting for their next attempt",
-    "cancel": "take back events that have not started",
+    "cancel": "cancel events that have not started",
     "dead": "list, show, requeue or drop dead letters",
     "move": "move the events of another broker into this one",
     "schedule": "list the periodic events, or publish one now",
     "pause": "stop the consumption of a queue on all machines",
-    "resume": "end a pause",
+    "resume": "resume a paused queue",
     "declare": "create the queues in the broker",
     "deploy": "print the files for supervisord, systemd, cron, Nagios or Prometheus",
     "check": "check consumers, queues, workers or the outbox, as a Nagios plugin",

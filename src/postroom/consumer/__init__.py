@@ -1,6 +1,5 @@
-"""The consumer: the parent process. It holds the connection, runs no user code, and decides what becomes of each
-event.
+"""The consumer: the parent process, which holds the broker connection and runs no user code.
 
-``deliveries`` takes an event from the broker, ``executor_pool`` gives it to an executor, and ``settlement``
-acknowledges, retries or buries it. Meanwhile it has a record in ``queue_state``.
+``deliveries`` receives an event from the broker, ``executor_pool`` sends it to an executor, and ``settlement``
+acknowledges, retries or buries it. ``in_flight`` tracks the event meanwhile.
 """

@@ -19,15 +19,12 @@ from postroom.child_processes import python, restore_python_path
 from postroom.errors import PostroomError
 from postroom.executor.protocol import Start
 
-TIMEOUT: Final = 60.0
-"""Seconds that the import may take."""
-
-PAUSE: Final = 5.0
-"""Seconds before the application is asked again, if its last answer was nothing new."""
+IMPORT_TIMEOUT: Final = 60.0
+ASK_INTERVAL: Final = 5.0  # seconds before the application is asked again, if it returned the same URL
 
 
 class BrokerURL:
-    """Call it, on any thread but the event loop's, to get the current URL. ``url``: the one that is known so far."""
+    """A callable that returns the current broker URL. It blocks, so do not call it on the event loop's thread."""
 
     def __init__(self, start: Start, url: str) -> None:
         self._start = start
@@ -44,7 +41,7 @@ class BrokerURL:
                     self._url = _ask(self._start)
                 finally:
                     if self._url == known:
-                        self._fresh_until = time.monotonic() + PAUSE
+                        self._fresh_until = time.monotonic() + ASK_INTERVAL
             return self._url
 
 
@@ -55,7 +52,7 @@ def _ask(start: Start) -> str:
             command = python("-m", __name__, str(theirs.fileno()))
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
         try:
-            ours.settimeout(TIMEOUT)
+            ours.settimeout(IMPORT_TIMEOUT)
             ours.sendall(msgspec.json.encode(start) + b"\n")
             with ours.makefile("rb") as reader:
                 answer = reader.readline()
@@ -68,7 +65,7 @@ def _ask(start: Start) -> str:
 
 
 def _answer(descriptor: int) -> None:
-    """Runs in the short-lived process."""
+    """Imports the application and sends its broker URL to the consumer. Runs in the short-lived process."""
     from postroom.executor.executor import declare
 
     os.set_inheritable(descriptor, False)

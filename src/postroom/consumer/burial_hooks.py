@@ -1,4 +1,4 @@
-"""``on_buried``: calls the application's functions for events that are buried, and the same hooks of extensions."""
+"""Calls the ``on_buried`` hooks of the application and of extensions when an event becomes a dead letter."""
 
 import asyncio
 import logging
@@ -17,38 +17,37 @@ from .log import name
 
 log = logging.getLogger("postroom")
 
-LONGEST: Final = 10.0  # seconds that the functions may take for one event
-TRIES: Final = 3  # how often they are called for an event if their executor ends meanwhile
-MOST_WAITING: Final = 1000
-LINGERS: Final = 30.0  # seconds that their executor waits for another event
+HOOK_TIMEOUT: Final = 10.0  # seconds that the hooks may take for one event
+MAX_TRIES: Final = 3  # for one event, if the executor dies while the hooks run
+MAX_WAITING: Final = 1000
+IDLE_TIMEOUT: Final = 30.0  # seconds that the executor waits for another event
 
 
 class BurialHooks:
-    """Calls the functions for one event after the other, in an executor that serves no queues. So functions that hang
-    or crash affect no worker. The executor starts with the first event, and ends when there are no more.
-    ``declared``: what the application declares."""
+    """Runs the hooks for one event at a time, in an executor that serves no queues, so a hook that hangs or crashes
+    affects no worker. That executor starts on demand and exits when it is idle."""
 
-    def __init__(self, executors: Executors) -> None:
-        self.declared: Declared
+    def __init__(self, executors: Executors, declared: Declared) -> None:
+        self._declared = declared
         self._executors = executors
         self._executor: ExecutorProcess | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._waiting = 0
-        self._dismissal: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     async def call(self, event: Delivery, headers: Headers) -> None:
-        """Calls the functions for this event. The headers are those of its dead letter."""
+        """Runs the hooks that apply to the event. ``headers`` are the headers of its dead letter."""
         crashed = number(headers, CRASHES) > number(event.message.headers, CRASHES)
-        declared = self.declared
+        declared = self._declared
         by_header = any(header in headers for header in declared.on_buried_headers)
         if not (event.queue in declared.on_buried or by_header or (declared.on_crash and crashed)):
             return
-        if self._waiting >= MOST_WAITING:
+        if self._waiting >= MAX_WAITING:
             log.error("%s: on_buried is not called, because %d events wait for it", name(event), self._waiting)
             return
         self._waiting += 1
         try:
-            async with self._turn:
+            async with self._lock:
                 await self._call(event, headers, crashed)
         finally:
             self._waiting -= 1
@@ -56,14 +55,14 @@ class BurialHooks:
     async def _call(self, event: Delivery, headers: Headers, crashed: bool) -> None:
         message = event.message
         item = Item(message.id, message.body, headers, message.published, 0)
-        for _ in range(TRIES):
+        for _ in range(MAX_TRIES):
             executor = await self._started()
             executor.send(CallHooks(event.queue, item, crashed))
             try:
-                async with asyncio.timeout(LONGEST):
+                async with asyncio.timeout(HOOK_TIMEOUT):
                     answer = await executor.answer()
             except TimeoutError:
-                log.error("%s: on_buried has run for %g s, so it is killed", name(event), LONGEST)
+                log.error("%s: on_buried has run for %g s, so it is killed", name(event), HOOK_TIMEOUT)
                 self._executor = None
                 executor.kill()
                 return
@@ -71,12 +70,12 @@ class BurialHooks:
                 for error in answer.errors:
                     log.error("%s: a function of on_buried has raised:\n%s", name(event), error)
                 return
-        log.error("%s: on_buried has not finished, because its process ended %d times", name(event), TRIES)
+        log.error("%s: on_buried has not finished, because its process ended %d times", name(event), MAX_TRIES)
 
     async def _started(self) -> ExecutorProcess:
-        if self._dismissal is not None:
-            self._dismissal.cancel()
-        self._dismissal = asyncio.get_running_loop().call_later(LINGERS + LONGEST, self.dismiss)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT + HOOK_TIMEOUT, self._end_executor)
         failures = 0
         while self._executor is None or self._executor.stopping or self._executor.process.returncode is not None:
             try:
@@ -88,8 +87,11 @@ class BurialHooks:
                 failures += 1
         return self._executor
 
-    def dismiss(self) -> None:
-        """Ends the executor when it is done. The next event starts another one, with the application's present
-        code."""
+    def reload(self, declared: Declared) -> None:
+        """Switches to new code. The present executor finishes its work, and the next event starts a new one."""
+        self._end_executor()
+        self._declared = declared
+
+    def _end_executor(self) -> None:
         if self._executor is not None:
             self._executor.end()

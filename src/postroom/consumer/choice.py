@@ -1,4 +1,4 @@
-"""Which of the application's queues a consumer serves."""
+"""Selects the queues that a consumer serves."""
 
 import logging
 from typing import Final, Literal
@@ -8,16 +8,16 @@ from postroom.executor.protocol import Declared, QueueDeclaration
 
 log = logging.getLogger("postroom")
 
-MOST_NAMES: Final = 3  # in one sentence
+MAX_NAMES: Final = 3  # in one sentence
 WHERE: Final = "in the workers.py of an installed Django app, or in the module that --app names"
 
 Choice = list[str] | Literal["all", "shared"]
-"""Queues by name, all that have a worker, or all of these that are not ``dedicated``."""
+"""A list of queue names, "all" queues that have a worker, or the "shared" ones, which are not ``dedicated``."""
 
 
 def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
-    """The queues of this choice, each once. Unless they are chosen by name, the log names queues that have no worker.
-    Raises DeclarationError if there is none to serve, and UnknownQueue for a name that has no worker."""
+    """Returns the selected queues, without duplicates. For "all" and "shared", warns about queues without a worker.
+    Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has no worker."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
         raise DeclarationError(f"no queue has a worker in this application: assign one with @assign_queue, {WHERE}")
@@ -40,6 +40,6 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
 
 
 def in_short(names: list[str]) -> str:
-    """The first names, and how many more there are."""
-    more = len(names) - MOST_NAMES
-    return ", ".join(names[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+    """Joins the first few names, and appends how many were left out."""
+    more = len(names) - MAX_NAMES
+    return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

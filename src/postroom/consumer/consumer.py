@@ -1,4 +1,4 @@
-"""One ``process_queue``: how it is put together, starts, and stops."""
+"""Assembles, starts and stops the consumer of one ``process_queue`` command."""
 
 import asyncio
 import gc
@@ -41,7 +41,7 @@ from .watchdog import Watchdog
 
 log = logging.getLogger("postroom")
 
-NOTICEABLE: Final = 1.0  # seconds to connect; if it takes longer, the broker was away
+SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
 UPDATED: Final = (
     "Postroom itself has been updated, so no executor can start here any more: this consumer ends with status 1, for"
     " its supervisor to start the new version"
@@ -49,9 +49,9 @@ UPDATED: Final = (
 
 
 class Options(Struct, frozen=True):
-    """``grace``: seconds that running events get when the consumer stops, and between the soft time limit and the
-    hard one. ``each``: writes a line to stdout for every event. ``health``: the host and port of the health
-    endpoint. ``log``: what the lines of the log look like."""
+    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown, and also
+    between the soft and the hard time limit. ``each`` prints a line for every event. ``health`` is the address of the
+    health endpoint."""
 
     app: str
     queues: Choice
@@ -66,13 +66,12 @@ class Options(Struct, frozen=True):
 
 
 Watch = Callable[[Broker, dict[str, Bounds], str], Coroutine[Any, Any, None]]
-"""Tells people about problems until it is cancelled. It gets all queues with their bounds, and the setting
-``alerts``."""
+"""Sends alerts until it is cancelled. Receives the broker, each queue's thresholds and the setting ``alerts``."""
 
 
 async def consume(options: Options, watch: Watch) -> int:
-    """Runs a consumer until it is told to stop. Returns the exit status: 0, or 1 if it had to end by itself. Raises
-    PostroomError if it cannot begin."""
+    """Runs a consumer until it is told to stop. Returns the exit status: 0, or 1 if the consumer gave up. Raises
+    PostroomError if it cannot start."""
     loop = asyncio.get_running_loop()
     stop = Stop(loop)
     stop.listen()
@@ -80,11 +79,11 @@ async def consume(options: Options, watch: Watch) -> int:
     foreground = sys.stdin.isatty()
     hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
     if hangs_up:
-        # With a terminal, it is closed. Without one, the code has changed, which does not matter before we have
-        # loaded it.
+        # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
+        # ignore until the code is loaded.
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
     start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL)
-    executors = Executors(start, options.grace, loop)
+    executors = Executors(start, options.grace, loop, on_update=partial(stop.give_up, UPDATED))
     try:
         # The first executor imports the application. Then we know where the broker is.
         importing = loop.create_task(_first_executor(executors, options.app))
@@ -98,7 +97,7 @@ async def consume(options: Options, watch: Watch) -> int:
 
 
 async def _first_executor(executors: Executors, app: str) -> tuple[ExecutorProcess, Declared]:
-    """Starts the first executor. If it ends without a reason, tries again, with back-off."""
+    """Starts the first executor, and retries with backoff if it dies without reporting an error."""
     failures = 0
     while True:
         try:
@@ -113,13 +112,13 @@ async def _first_executor(executors: Executors, app: str) -> tuple[ExecutorProce
 
 
 def _broker_of(declared: Declared) -> tuple[str, str | None]:
-    """What must not change while a consumer runs. PostgreSQL's login may, because it is fetched again."""
+    """Returns the broker settings that a reload must not change. A PostgreSQL login may change: it is refetched."""
     url = declared.broker
     return without_login(url) if url.startswith("postgres") else url, declared.secrets
 
 
 class Consumer:
-    """The parts of a consumer, put together when the first executor has reported what the application declares."""
+    """A running consumer. It is created once the first executor has reported the application's declarations."""
 
     def __init__(
         self, options: Options, executors: Executors, stop: "Stop", first: ExecutorProcess, declared: Declared
@@ -140,18 +139,18 @@ class Consumer:
         own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
 
         consumer_log, loop = Log(prints=options.each), asyncio.get_running_loop()
-        deliveries = self._deliveries = Deliveries(self._broker, loop, own_name, consumer_log, executors.load)
-        deliveries.recall, deliveries.has_not_started = executors.recall, executors.has_not_started
+        self._hooks = BurialHooks(executors, declared)
+        deliveries = self._deliveries = Deliveries(
+            self._broker, loop, own_name, consumer_log, self._hooks.call, executors, lambda: self._status.reports()
+        )
         self._pools = Placement(executors, deliveries, self._choose, self._serves)
-        self._hooks = BurialHooks(executors)
         self._schedules = Schedules(self._broker)
-        executors.on_update = partial(self._give_up, UPDATED)
-        self._watchdog = Watchdog(deliveries, self._give_up)
+        self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
-        self._status = Status(deliveries.queues, executors, self._watchdog, own_name, declared.project)
+        self._status: Status = Status(deliveries.queues, executors, self._watchdog, own_name, declared.project)
 
     async def run(self, systemd: Systemd, reloads: bool, watch: Watch) -> int:
-        """As ``consume``. ``reloads``: SIGHUP means that the code has changed."""
+        """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""
         loop = asyncio.get_running_loop()
         began = time.monotonic()
         opening = loop.create_task(self._deliveries.session.open())
@@ -161,15 +160,14 @@ class Consumer:
         opening.result()
         self._pools.start(self._first, self._served)
         for queue in self._deliveries.queues.values():
-            queue.after_outage = time.monotonic() - began > NOTICEABLE
+            queue.after_outage = time.monotonic() - began > SLOW_CONNECT
         if reloads:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
         log.info("%s: consuming %s", self._broker.url, ", ".join(sorted(self._deliveries.queues)))
         if self._options.queues == "shared" and len(self._served) < len(self._declared.queues):
             dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
             log.info("left to a process_queue of their own, as they are dedicated: %s", dedicated)
-        self._deliveries.report = self._status.reports
-        # Events that wait are no garbage. By default, Python's collector would look at them again and again.
+        # By default, the garbage collector would scan the prefetched events again and again.
         gc.freeze()
         gc.set_threshold(10_000, 10, 10)
         background = [loop.create_task(each.run()) for each in (self._watchdog, self._status, self._metrics)]
@@ -195,7 +193,7 @@ class Consumer:
         return 1 if self._stop.failed else 0
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
-        """Which queues of the new code this consumer serves. Raises PostroomError."""
+        """Returns the queues to serve after a reload. Raises PostroomError if the change needs a restart."""
         if _broker_of(declared) != _broker_of(self._declared):
             raise SettingsError("the broker's URL or its secrets file has changed: start process_queue again")
         queues = chosen(declared, self._options.queues)
@@ -213,22 +211,13 @@ class Consumer:
         return queues
 
     def _serves(self, queues: list[QueueDeclaration]) -> None:
-        """Executors of the present code serve these queues now."""
+        """Updates schedules and hooks when new executors have taken over these queues."""
         compare_with_broker(queues, self._options.grace, self._deliveries.session.in_hand_limit)
         self._schedules.serve(queues)
-        self._hooks.dismiss()
-        self._hooks.declared = self._declared
-        self._deliveries.settlement.on_buried = self._hooks.call
-
-    def _give_up(self, sentence: str) -> None:
-        """This consumer cannot do its work, but another one may."""
-        if not self._stop.asked.is_set():
-            log.error("%s", sentence)
-            self._stop.failed = True
-            self._stop.ask()
+        self._hooks.reload(self._declared)
 
     async def _drain(self) -> None:
-        """Takes no new events, and gives back those that have not started. Those that run get their grace."""
+        """Unsubscribes, returns unstarted events to the broker, and gives running ones the grace period."""
         running = len(self._running())
         log.info(
             "stopping: %s",
@@ -265,15 +254,15 @@ class Consumer:
             log.info("stopped")
 
     def _running(self) -> list[str]:
-        """The events that executors are consuming."""
+        """Returns the queue and id of each running event, for the log."""
         return [
             name(event.delivery) for executor in self._executors.all for each in executor.running() for event in each
         ]
 
 
 class Stop:
-    """When a consumer must end. ``asked``: take no new events, and give those that run their grace. ``at_once``:
-    without grace. ``failed``: the consumer ends by itself, because it cannot do its work."""
+    """The request to shut down. ``asked`` is set for any shutdown, and ``at_once`` to skip the grace period.
+    ``failed`` is true if the consumer stops because it cannot work."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -282,25 +271,31 @@ class Stop:
         self.failed = False
 
     def listen(self) -> None:
-        """Handles the signals that ask for the end, and exceptions in our own callbacks."""
+        """Installs handlers for the shutdown signals, and for exceptions in the event loop's callbacks."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self.ask)
         self._loop.add_signal_handler(signal.SIGQUIT, self.ask_at_once)
         self._loop.set_exception_handler(self._raised)
 
     def ask(self) -> None:
-        """Asks for the end. The second time, at once."""
+        """Requests a graceful shutdown. A second call skips the grace period."""
         if self.asked.is_set():
             self.at_once.set()
         self.asked.set()
 
     def ask_at_once(self) -> None:
-        """Asks for the end without any grace."""
         self.at_once.set()
         self.asked.set()
 
+    def give_up(self, reason: str) -> None:
+        """Logs the reason and shuts down with status 1, so that a supervisor starts a new consumer."""
+        if not self.asked.is_set():
+            log.error("%s", reason)
+            self.failed = True
+            self.ask()
+
     async def unless_before(self, wanted: "asyncio.Future[Any]") -> bool:
-        """Waits for ``wanted``. False if a stop is asked for first."""
+        """Waits for ``wanted``. Returns False if a shutdown is requested first."""
         asked = self._loop.create_task(self.asked.wait())
         both: set[asyncio.Future[Any]] = {wanted, asked}
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)

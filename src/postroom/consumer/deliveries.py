@@ -1,10 +1,9 @@
-"""What comes from the broker: how many events we ask for, and where each of them goes."""
+"""Receives events from the broker, routes them to their queues, and adjusts the prefetch."""
 
 import asyncio
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from postroom.brokers.base import Answer, Broker, Cancel, Cancelling, Delivery, Question, StatusQuestion
@@ -12,30 +11,27 @@ from postroom.errors import BrokerError
 from postroom.executor.protocol import QueueDeclaration
 from postroom.policy.failures import Failures
 from postroom.policy.report import InHand, WorkerReport
-from postroom.policy.verdict import Reschedule
+from postroom.policy.verdict import Moment, Reschedule
 from postroom.wire import headers as h
 
-from .in_flight import Cancelled, InFlight, InFlightEvent, State
+from .executor_process import Executors
+from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder
 from .log import Log
-from .quarantine import is_suspect
 from .queue_state import QueueState
-from .rate_limits import RateLimits
-from .settlement import Settlement
+from .settlement import OnBuried, Settlement, current_moment
 
 log = logging.getLogger("postroom")
 
 STOP_AHEAD: Final = 2.0
-"""Seconds by which a worker is stopped before another consumer may get its key. A consumer that has lost its
-connection gets at least as long to reconnect."""
+"""After a lost connection, a worker is stopped this many seconds before another consumer may get its key. The
+consumer gets at least as long to reconnect."""
+SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
 
 
 class Deliveries:
-    """The session's listener. It sorts events into ``queues``.
-
-    ``load``: returns how many events of a queue are with executors. ``report``: returns how the consumer is doing.
-    ``recall``: takes an event back from its executor, if it has not started. Returns whether it may be cancelled in
-    this way. ``has_not_started``: whether an event waits in its executor."""
+    """The ``Listener`` of the broker session, which documents the callbacks. ``executors`` is None if workers run in
+    this process. ``report`` answers status requests. ``on_buried`` and ``moment`` are for the ``Settlement``."""
 
     def __init__(
         self,
@@ -43,45 +39,46 @@ class Deliveries:
         loop: asyncio.AbstractEventLoop,
         name: str,
         log: Log,
-        load: Callable[[str], int] = lambda _: 0,
+        on_buried: OnBuried,
+        executors: Executors | None = None,
+        report: Callable[[], list[WorkerReport]] = list,
+        moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.queues: dict[str, QueueState] = {}
-        self.report: Callable[[], list[WorkerReport]] = list
-        self.recall: Callable[[InFlightEvent, Cancelling], bool] = lambda *_: False
-        self.has_not_started: Callable[[InFlightEvent], bool] = lambda _: False
         self.log = log
         self.in_flight = InFlight()
         self.session = broker.session(loop, self, name)
-        self.settlement = Settlement(self.session, self.in_flight, self.queues, log)
-        self._load = load
-        self._fed: dict[str, QueueState] = {}  # queues that have got events in this turn of the loop
+        self.settlement = Settlement(self.session, self.in_flight, self.queues, log, on_buried, moment)
+        self._executors = executors
+        self._report = report
+        self._fed: dict[str, QueueState] = {}  # queues that received events in this iteration of the loop
 
-    # How many events we take: about a second's work
+    # Prefetch: about one second of work
 
     def serve(self, declarations: list[QueueDeclaration]) -> None:
-        """These queues have workers now, and no others."""
+        """Sets the queues that this consumer serves, and unsubscribes from all others."""
         for declaration in declarations:
             if declaration.name not in self.queues:
-                queue = self.queues[declaration.name] = QueueState(declaration)
-                if declaration.ordered:
-                    queue.order = KeyOrder(self._turn, partial(self.adapt, queue))
-                if declaration.throttle is not None:
-                    queue.throttling = RateLimits(declaration.throttle)
+                self._add_queue(declaration)
                 continue
             queue = self.queues[declaration.name]
-            queue.failures = Failures()  # the new code may be better
+            queue.failures = Failures()  # the new code may have fixed them
             if declaration.throttle is not None and queue.throttling is not None:
                 queue.throttling.change(declaration.throttle)
         for name in self.queues.keys() - {declaration.name for declaration in declarations}:
             self.unsubscribe(self.queues[name])
 
+    def _add_queue(self, declaration: QueueDeclaration) -> None:
+        order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
+        queue = self.queues[declaration.name] = QueueState(declaration, order)
+
     def subscribe(self, queue: QueueState, executors: int) -> None:
-        """So many executors can take events of the queue now."""
+        """Subscribes to the queue, with a prefetch for this number of executors."""
         queue.executors = executors
         self.adapt(queue)
 
     def unsubscribe(self, queue: QueueState) -> None:
-        """No executor can take events of the queue. Those that wait go back, for other consumers."""
+        """Unsubscribes from the queue, and returns its waiting events to the broker."""
         queue.executors = 0
         if queue.prefetch is not None:
             queue.prefetch = None
@@ -89,7 +86,7 @@ class Deliveries:
         self.settlement.give_back(queue.withdraw())
 
     def adapt(self, queue: QueueState) -> None:
-        """Asks the broker for as many events as we want now. A small change is not worth a request."""
+        """Updates the queue's prefetch at the broker, unless the change is too small to be worth a request."""
         if not queue.executors:
             return
         wanted, had = queue.wanted(), queue.prefetch
@@ -99,12 +96,12 @@ class Deliveries:
             self.session.subscribe(
                 queue.name, wanted, ordered, queue.throttling is not None, beyond=queue.urgent_beyond
             )
-            if queue.waiting and not queue.has_suspects:  # each return of an event makes it more suspect
+            if queue.waiting and not queue.has_suspects:  # each redelivery of an event counts against it
                 self.share(queue)
 
     def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
-        """If other consumers take events of the queue too, gives back what we hold beyond what we want, and calls
-        ``recall``. A single consumer keeps everything, because returned events would come after newer ones."""
+        """Returns surplus events to the broker and calls ``recall``, if the queue has other consumers. A sole
+        consumer keeps its events, because returned events would be delivered after newer ones."""
         if recall is not None or len(queue.waiting) > self._room(queue):
             self.settlement.start(self._share(queue, recall))
 
@@ -119,42 +116,61 @@ class Deliveries:
                 recall()
 
     def _room(self, queue: QueueState) -> int:
-        """How many events may wait here."""
-        return max(0, (queue.prefetch or 0) - self._load(queue.name))
+        """Returns how many events may wait in this process: the prefetch minus the events in executors."""
+        return max(0, (queue.prefetch or 0) - (self._executors.load(queue.name) if self._executors else 0))
 
     # Events
 
     def delivered(self, deliveries: list[Delivery]) -> None:
-        """As ``Listener.delivered``."""
         queue = None
         for delivery in deliveries:
             if queue is None or queue.name != delivery.queue:
                 queue = self.queues[delivery.queue]
                 queue.arrived = True
             event = self.in_flight.arrived(delivery)
-            if event.state is State.WAITING and queue.prefetch is None:
-                # Not before: if it went back while an executor is replaced, it would return at once, and again.
+            if event.state is InFlightState.WAITING and queue.prefetch is None:
+                # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
+                # loop.
                 self.settlement.give_back([event])
             elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
-                # With once=True an event is known by its id, so it needs one that stays.
+                # once=True deduplicates by id, so the event needs a stable one.
                 self.settlement.give_id(event)
             elif queue.order is not None:
                 queue.order.arrived(event)
-            elif delivery.returns or delivery.message.headers or event.state is not State.WAITING:
+            elif delivery.returns or delivery.message.headers or event.state is not InFlightState.WAITING:
                 self._turn(event)
             else:
                 self._new(event, queue)
 
     def _turn(self, event: InFlightEvent) -> None:
-        """The event may run: no other of its key is before it."""
+        """Processes an event that no longer waits behind an earlier event of its key."""
         delivery = event.delivery
         queue = self.queues[delivery.queue]
-        if event.state is State.SETTLED:
+        if event.state is InFlightState.SETTLED:
             self.settlement.resume(event)
-        elif event.state is State.WAITING:
+        elif event.state is InFlightState.WAITING:
             returned = delivery.returns or delivery.message.headers
-            if not (returned and is_suspect(event, queue, self.in_flight, self.settlement)):
+            if not (returned and self._divert_suspect(event, queue)):
                 self._new(event, queue)
+
+    def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
+        """Quarantines the event if it may have caused a crash. Returns False if it can run normally."""
+        headers = event.delivery.message.headers
+        # After an outage all unacknowledged events are redelivered, and none of them is to blame.
+        blameless = queue.after_outage or queue.outlasts
+        returns = 0 if blameless else self.in_flight.returns_by_others(event.delivery)
+        often = returns >= SUSPECT_RETURNS
+        # An ordered event is never replaced by a marked copy, which would lose its position.
+        keeps_place = queue.order_of(event) is not None
+        if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
+            self.settlement.crashed(event, "ended together with its consumer")
+        elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
+            queue.run_alone(event)
+        elif often and not keeps_place:
+            self.settlement.mark_suspect(event)
+        else:
+            return False
+        return True
 
     def _new(self, event: InFlightEvent, queue: QueueState) -> None:
         if queue.after_outage and event.delivery.returns == 0:
@@ -184,7 +200,6 @@ class Deliveries:
     # The connection
 
     def lost(self, why: str) -> None:
-        """As ``Listener.lost``."""
         log.warning("the broker is gone (%s); reconnecting", why)
         for queue in self.queues.values():
             self._clear(queue)
@@ -201,7 +216,6 @@ class Deliveries:
                 event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
 
     def rewound(self) -> None:
-        """As ``Listener.rewound``."""
         log.warning(
             "the database may have crashed, failed over or been restored, and lack the workers' writes: each event"
             " that it still has runs again, even if it has finished here"
@@ -209,52 +223,47 @@ class Deliveries:
         self.in_flight.rewind()
 
     def voided(self, queue: str, why: str, outlasted: bool) -> None:
-        """As ``Listener.voided``."""
         its = self.queues[queue]
         its.outlasts = its.outlasts or outlasted
         self._clear(its)
         self.in_flight.take_back(queue)
 
     def _clear(self, queue: QueueState) -> None:
-        """The broker has taken back all events of the queue."""
+        """Forgets the queue's waiting events, because the broker will redeliver them."""
         queue.after_outage = True
         for event in [] if queue.order is None else queue.order.retrying:
             headers = event.delivery.message.headers
             if h.HELD in headers or h.NEWER_SINCE in headers:  # so that its attempts and its wait are not forgotten
-                event.state, event.verdict = State.SETTLED, Reschedule(headers, 0.0)
+                event.state, event.verdict = InFlightState.SETTLED, Reschedule(headers, 0.0)
         queue.clear()
 
     def regained(self) -> None:
-        """As ``Listener.regained``."""
         log.warning("the broker is back")
 
     def paused(self, queue: str) -> None:
-        """As ``Listener.paused``."""
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
         self.settlement.give_back(self.queues[queue].withdraw())
 
     def resumed(self, queue: str) -> None:
-        """As ``Listener.resumed``. Deliveries begin again by themselves."""
         log.warning("%s is resumed", queue)
 
     def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        """As ``Listener.recalled``."""
         self.settlement.give_back(self.queues[queue].withdraw(lambda event: which(event.delivery)))
 
     def asked(self, question: Question) -> Answer:
-        """As ``Listener.asked``."""
         if isinstance(question, StatusQuestion):
             return self._look(question.queue, question.event)
         if isinstance(question, Cancel):
             if question.how not in tuple(Cancelling):  # a later version's
                 return False
             return self._cancel(question.queue, question.event, Cancelling(question.how))
-        return [report for report in self.report() if report.queue in (question or [report.queue])]
+        return [report for report in self._report() if report.queue in (question or [report.queue])]
 
     def _look(self, queue: str, event_id: str) -> InHand | None:
         for event in self.in_flight.find(queue, event_id):
             headers = event.delivery.message.headers
-            running = event.state is not State.WAITING and not self.has_not_started(event)
+            unstarted = self._executors is not None and self._executors.has_not_started(event)
+            running = event.state is not InFlightState.WAITING and not unstarted
             attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
             return InHand(running, attempt, error, event.progress)
         return None
@@ -263,11 +272,16 @@ class Deliveries:
         found: bool | None = None
         cancel = Cancelled(time.monotonic(), how is Cancelling.BURY)
         for event in self.in_flight.find(queue, event_id):
-            if event.state is State.WAITING:
+            if event.state is InFlightState.WAITING:
                 self.queues[queue].remove(event)
                 self.settlement.cancelled(event, cancel, " before it started")
                 found = True
-            elif event.state is State.RUNNING and not self.queues[queue].is_batch and self.recall(event, how):
+            elif (
+                event.state is InFlightState.RUNNING
+                and not self.queues[queue].is_batch
+                and self._executors is not None
+                and self._executors.recall(event, how)
+            ):
                 event.cancelled = event.cancelled or cancel  # if it has started, TimeLimits ends it
                 found = True
             else:

@@ -1,4 +1,4 @@
-"""The executors of one group of queues: started, given events, recycled, and replaced when they die."""
+"""Starts the executors for a group of queues, sends them events, recycles them, and replaces those that die."""
 
 import asyncio
 import logging
@@ -38,15 +38,15 @@ from .timers import Timers
 
 log = logging.getLogger("postroom")
 
-TICK: Final = 0.1  # seconds between looks at executors that have events
+CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
 
 
 class ExecutorPool:
-    """``size`` executors for the queues of ``declarations``, and one more in quarantine while there are suspects.
+    """``size`` executors for a group of queues, plus a quarantine executor while there are suspects.
 
-    Its executors can start before it serves: from ``serve`` on it takes events. ``first_start`` is done when we know
-    whether they start. Its result has the reasons, by queue, if they do not. ``split`` is called with the queues
-    whose workers cannot start, and why, if others can. The pool goes on with the others.
+    ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
+    first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
+    the pool passes their queues and errors to ``split``, and continues with the rest.
     """
 
     def __init__(
@@ -76,54 +76,52 @@ class ExecutorPool:
 
     @property
     def names(self) -> list[str]:
-        """The names of its queues."""
         return [declaration.name for declaration in self.declarations]
 
     @property
     def served(self) -> list[QueueState]:
-        """Its queues, if it serves them now."""
+        """The pool's queues, or an empty list while it is not serving."""
         return [self._deliveries.queues[name] for name in self.names] if self._serving else []
 
     @property
     def _able(self) -> bool:
-        """Whether one of its executors takes events."""
+        """Whether any executor of the pool accepts events."""
         return any(executor.able for executor in self._members)
 
     @property
     def _missing(self) -> bool:
         return len(self._members) - len(self._retiring) < self._size
 
-    # Its life
+    # Starting and stopping
 
     def start(self, first: ExecutorProcess | None = None) -> None:
-        """Starts the executors that are missing. ``first`` is one that has already imported the application."""
+        """Starts the missing executors. Adopts ``first``, which has already imported the application."""
         if self.stopping:
             return
         if first is not None and first.process.returncode is None:
-            first.on_message, first.on_death = self._received, self._died
+            first.listen(self._received, self._died)
             self._members.append(first)
             first.serve(self.declarations)
         while self._missing:
             self._members.append(self.start_one())
 
-    def start_one(self) -> ExecutorProcess:
-        """Starts an executor for its queues."""
-        executor = self._executors.start()
-        executor.on_message, executor.on_death = self._received, self._died
-        return executor
+    def start_one(self, alone: bool = False) -> ExecutorProcess:
+        """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
+        return self._executors.start(self._received, self._died, alone=alone)
 
     def serve(self) -> None:
-        """Takes the events of its queues from now on."""
+        """Makes this pool the one that runs the events of its queues."""
         self._serving = True
         for queue, declaration in zip(self.served, self.declarations, strict=True):
-            queue.declaration, queue.feed, queue.run_alone = declaration, self.feed, self._quarantine.arrived
+            queue.declaration = declaration
+            queue.attach(self.feed, self._quarantine.arrived)
             if not self._able:
                 self._deliveries.unsubscribe(queue)
         if self._able:
-            self._takes_events()
+            self._subscribe()
         self.feed()
 
-    def _takes_events(self) -> None:
+    def _subscribe(self) -> None:
         again = [queue.name for queue in self.served if queue.cannot_start]
         if again:
             log.warning("%s can start again", ", ".join(again))
@@ -132,11 +130,11 @@ class ExecutorPool:
             self._deliveries.subscribe(queue, self._size)
 
     def stop(self) -> list[ExecutorProcess]:
-        """Takes no more events, and starts no more executors. Returns those that it has."""
+        """Stops taking events and starting executors. Returns the remaining executors."""
         self._serving, self.stopping = False, True
-        return self._everybody()
+        return self._all_executors()
 
-    def _everybody(self) -> list[ExecutorProcess]:
+    def _all_executors(self) -> list[ExecutorProcess]:
         alone = self._quarantine.executor
         return self._members if alone is None else [*self._members, alone]
 
@@ -145,7 +143,7 @@ class ExecutorPool:
     def _received(self, executor: ExecutorProcess, message: Any) -> None:
         match message:
             case Failed() if _misplaced(executor, message):
-                self._place_anew(executor, message)
+                self._move_to_main_thread(executor, message)
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
@@ -195,14 +193,14 @@ class ExecutorPool:
         if not self.first_start.done():
             self.first_start.set_result({})
         if self._serving and not was_able:
-            self._takes_events()
+            self._subscribe()
 
     def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
-        """The workers of some of its queues cannot start."""
+        """Handles an executor's report that some workers cannot start."""
         reasons = {name: reason for name, reason in reasons.items() if name in self.names}
         if executor.alone or len(reasons) == len(self.declarations):
             executor.end()
-            # Those that need the main thread can start in an executor of their own. The last one keeps this pool.
+            # Workers that need the main thread can start in their own executor. The last one keeps this pool.
             misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
             if misplaced and len(self.declarations) > 1 and not executor.alone:
                 self._give_away(dict(list(misplaced.items())[: len(self.declarations) - 1]))
@@ -213,22 +211,22 @@ class ExecutorPool:
         executor.serve(self.declarations)
 
     def _give_away(self, reasons: dict[str, str]) -> None:
-        """Other pools get these queues, for these reasons."""
+        """Moves the queues named in ``reasons`` to other pools, and recalls their unstarted events."""
         given = [declaration for declaration in self.declarations if declaration.name in reasons]
         self.declarations = [declaration for declaration in self.declarations if declaration.name not in reasons]
         self._split(given, reasons)
-        for executor in self._everybody():
+        for executor in self._all_executors():
             for name in reasons:
                 if executor.load.get(name):
                     executor.send(Recall(name))
 
-    def _place_anew(self, executor: ExecutorProcess, failed: Failed) -> None:
+    def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
         """The worker seems to need the main thread, so its queue moves to another executor. If that need is certain,
         the event runs again there and no attempt is counted. Otherwise the event has failed like any other."""
         if failed.queue in self.names and not self.stopping:
             if len(self.declarations) > 1:
                 self._give_away({failed.queue: "its worker needs the main thread"})
-            else:  # it is the last one that this executor serves, and has the next one for itself
+            else:  # it is the pool's only queue, so it will have the next executor to itself
                 executor.end()
         if not failed.needs_main_thread:
             self._finished(executor, failed)
@@ -241,7 +239,7 @@ class ExecutorPool:
             queue.feed()
 
     def cannot_start(self, reasons: dict[str, str]) -> None:
-        """The workers of these queues cannot start. Logs each reason once."""
+        """Records why the workers of these queues cannot start, and logs each reason once."""
         if not self.first_start.done():
             self.first_start.set_result(reasons)
         if self._serving:
@@ -258,7 +256,7 @@ class ExecutorPool:
     # Events for its executors
 
     def feed(self) -> None:
-        """Gives events that wait to executors, as far as they have room."""
+        """Sends waiting events to the executors that have room."""
         if not self._serving:
             return
         suspects = self._quarantine.executor is not None
@@ -271,15 +269,15 @@ class ExecutorPool:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
-        """Events of these queues have ended here. If another pool serves a queue by now, its limits may have held up
-        others until then."""
+        """Feeds those of the queues that have moved to another pool. Their events that just ended in this pool may
+        have been blocking others through the queue's limits."""
         for queue in queues:
             if queue.throttling is not None and queue.feed != self.feed:
                 queue.feed()
 
     def _feed(self, queue: QueueState) -> None:
         while queue.waiting:
-            executor = self._freest(queue)
+            executor = self._least_loaded(queue)
             room = queue.room(executor.load[queue.name]) if executor is not None else 0
             if executor is None or room <= 0:
                 return
@@ -295,7 +293,7 @@ class ExecutorPool:
             return
 
     def running(self, queue: QueueState) -> list[InFlightEvent]:
-        """The events of this queue that executors have."""
+        """Returns the queue's events that any executor of this consumer holds."""
         events = chain.from_iterable(executor.events.values() for executor in self._executors.all)
         return [event for event in events if event.delivery.queue == queue.name]
 
@@ -303,28 +301,27 @@ class ExecutorPool:
         running = self.running(queue)
         return running, filter(self._executors.has_not_started, running)
 
-    def _freest(self, queue: QueueState) -> ExecutorProcess | None:
+    def _least_loaded(self, queue: QueueState) -> ExecutorProcess | None:
         able = [executor for executor in self._members if executor.able]
         if len(able) < 2:
             return able[0] if able else None
         return min(able, key=lambda executor: executor.load[queue.name])
 
     def run(self, executor: ExecutorProcess, queue: str, events: list[InFlightEvent]) -> None:
-        """Gives events of a queue to this executor. From now on we look at it, until none of ours has any events."""
+        """Sends events to the executor, and checks time limits until no executor of the pool has events."""
         executor.run(queue, events)
-        self._timers.at("look", TICK, self._look)
+        self._timers.at("look", CHECK_INTERVAL, self._check_executors)
 
-    def _look(self) -> None:
+    def _check_executors(self) -> None:
         if self._serving:
             self._relieve()
-        for executor in self._everybody():
+        for executor in self._all_executors():
             if executor.ready and executor.events:
-                self._timers.at("look", TICK, self._look)
+                self._timers.at("look", CHECK_INTERVAL, self._check_executors)
                 self._limits.enforce(executor)
 
     def _relieve(self) -> None:
-        """If all slots of a queue have been busy for longer than the events that we hold should have taken, other
-        consumers may have those that wait."""
+        """Offers waiting events to other consumers if all slots of a queue stay busy longer than expected."""
         busy = [each for executor in self._members if executor.ready for each in executor.busy()]
         for queue in self.served:
             seconds = [each.seconds for each in busy if each.queue.name == queue.name]
@@ -339,7 +336,7 @@ class ExecutorPool:
                 self._deliveries.share(queue, partial(self._recall, queue))
 
     def _recall(self, queue: QueueState) -> None:
-        """Asks its executors for the events that they have not started."""
+        """Asks the executors to return the queue's unstarted events."""
         for executor in self._members:
             if executor.ready and executor.load.get(queue.name, 0) > queue.declaration.concurrency:
                 executor.send(Recall(queue.name))
@@ -347,7 +344,7 @@ class ExecutorPool:
     # Recycling and deaths
 
     def _recycle_if_due(self, executor: ExecutorProcess) -> None:
-        """Replaces an executor that has consumed or grown enough. It works until the new one is ready."""
+        """Replaces an executor that has reached its event or memory limit. It works until the new one is ready."""
         if self.stopping or executor.alone or executor in self._retiring:
             return
         for declaration in self.declarations:
@@ -363,9 +360,7 @@ class ExecutorPool:
         had = {self._deliveries.queues[event.delivery.queue] for event in executor.events.values()}
         for event in executor.take_finished():
             self._settlement.consumed([event], None)
-        if executor.alone:
-            self._quarantine.executor = None
-        else:
+        if not executor.alone:
             self._members.remove(executor)
             self._retiring.discard(executor)
         fed = self._quarantine.died(executor, how)
@@ -385,7 +380,7 @@ class ExecutorPool:
                     self._deliveries.unsubscribe(queue)
         elif not executor.stopping:
             self._log.executor_died(self.names, how, executor.alone)
-            # No event killed it. Whatever did may kill the next one as soon as it is ready.
+            # If it died idle, no event caused that, and the next executor may die too. So back off.
             self._failures += idle
         delay = restart_delay(self._failures, random.random()) if self._failures else 0.0
         if executor.alone:
@@ -396,7 +391,7 @@ class ExecutorPool:
 
 
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
-    """Whether the worker may have failed because it does not have the main thread."""
+    """Returns whether the worker may have failed because it did not run on the main thread."""
     if not executor.shared or executor.alone or failed.kind != FailureKind.FAILED:
         return False
     return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

@@ -1,4 +1,4 @@
-"""An executor, as its consumer sees it: a process, a socket, a scoreboard, and the events that it has."""
+"""The consumer's handle on an executor: its process, socket, scoreboard and events."""
 
 import asyncio
 import contextlib
@@ -43,13 +43,19 @@ from postroom.policy.blame import how_it_ended
 from postroom.queues.assign import WorkerKind
 from postroom.wire.event import Progress
 
-from .in_flight import InFlightEvent, State
+from .in_flight import InFlightEvent, InFlightState
+
+Callback = Callable[["ExecutorProcess", Any], None]
+
+
+def _ignore(executor: "ExecutorProcess", message: Any) -> None:
+    pass
 
 
 class Busy(Struct, frozen=True):
-    """A busy slot of an executor. ``event``: the one in it, or the first of a batch. ``since``: when it started, in
-    monotonic seconds; ``seconds``: how long ago that was. ``stack``: where its worker was when we last asked; empty
-    if we have not."""
+    """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
+    monotonic start time, and ``seconds`` the run time so far. ``stack`` is the worker's last reported stack, if
+    any."""
 
     queue: QueueDeclaration
     slot: int
@@ -60,8 +66,7 @@ class Busy(Struct, frozen=True):
 
     @property
     def late(self) -> float:
-        """Seconds since the event should have ended, because of its time limit or because somebody cancelled it.
-        Negative: it may go on."""
+        """Seconds since the event reached its time limit or was cancelled. Negative if neither has happened."""
         limit = -math.inf if self.queue.timeout is None else self.seconds - self.queue.timeout
         if self.event.cancelled is None:
             return limit
@@ -69,44 +74,47 @@ class Busy(Struct, frozen=True):
 
 
 class ExecutorProcess:
-    """``on_message`` is called with each of its messages. ``on_death`` is called when it has ended, with its exit
-    status, or the negative number of the signal that killed it.
+    """One executor process. ``on_message`` receives each of its messages. ``on_death`` receives its exit status,
+    which is negative if a signal killed it. If ``serves`` is false, it runs only hooks. With ``alone``, it runs
+    suspects, one at a time."""
 
-    ``events``: those that it has, oldest first, by their places on the scoreboard. ``load``: how many of each queue.
-    ``overdue``: those over their hard time limit. ``alone``: it runs suspects, one at a time. ``shared``: it has
-    started the workers of several queues, so none has the main thread. ``done``: how many events it has consumed.
-    ``memory``: the most that it has used, in bytes.
-    """
-
-    def __init__(self, start: Start, grace: float, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self,
+        start: Start,
+        grace: float,
+        loop: asyncio.AbstractEventLoop,
+        on_message: Callback = _ignore,
+        on_death: Callback = _ignore,
+        serves: bool = True,
+        alone: bool = False,
+    ) -> None:
         self._sock, inherited = socket.socketpair()
         for end in (self._sock, inherited):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
-        self.on_message: Callable[[ExecutorProcess, Any], None]
-        self.on_death: Callable[[ExecutorProcess, int], None]
-        self._grace = max(0.1, grace)  # with less, ``end`` would look at it all the time
+        self._on_message, self._on_death = on_message, on_death
+        self._grace = max(0.1, grace)  # with less, ``end`` would poll in a busy loop
         self._sock.setblocking(False)
         self._loop = loop
         self._frames = Frames(Up)
         self._unsent = bytearray()
         self._scoreboard = Scoreboard(new_scoreboard_file())
         self.queues: list[QueueDeclaration] = []
-        self.events: dict[int, InFlightEvent] = {}
-        self.load: dict[str, int] = {}
-        self.overdue: set[InFlightEvent] = set()
-        self.alone = False
-        self.shared = False
-        self.serves = True
+        self.events: dict[int, InFlightEvent] = {}  # by place on the scoreboard, oldest first
+        self.load: dict[str, int] = {}  # the number of these events in each queue
+        self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
+        self.alone = alone
+        self.shared = False  # it has started the workers of several queues, so none has the main thread
+        self.serves = serves
         self.ready = False
         self.stopping = False
-        self.done = 0
-        self.memory = 0
+        self.done = 0  # events consumed so far
+        self.memory = 0  # peak usage, in bytes
         self._latest_place = 0
         self._stacks: dict[InFlightEvent, str] = {}
         fds = (inherited.fileno(), self._scoreboard.fd)
         command = python("-m", "postroom.executor", *map(str, fds))
-        # It leads a process group, and is killed with all that it started. On a terminal it stays in the foreground,
-        # so that a debugger can read the keys.
+        # The executor leads a process group, so that it can be killed with its children. On a terminal it stays in
+        # the foreground, so that a debugger can read the keyboard.
         group = None if start.foreground else 0
         self.process = subprocess.Popen(command, pass_fds=fds, process_group=group)
         inherited.close()
@@ -116,11 +124,11 @@ class ExecutorProcess:
 
     @property
     def able(self) -> bool:
-        """It takes events."""
+        """Whether the executor accepts events."""
         return self.ready and not self.stopping
 
     def serve(self, queues: list[QueueDeclaration]) -> None:
-        """Tells it which queues to serve. It answers Ready or Unable."""
+        """Tells the executor which queues to serve. It replies with ``Ready`` or ``Unable``."""
         self.queues = queues
         self.shared = self.shared or len(queues) > 1
         self.load = {queue.name: 0 for queue in queues}
@@ -129,7 +137,7 @@ class ExecutorProcess:
     # Its events
 
     def run(self, queue: str, events: list[InFlightEvent]) -> None:
-        """Hands it events of one queue. For a batch worker they are one batch."""
+        """Sends the executor events of one queue. For a batch worker they form one batch."""
         items = []
         place, taken = self._latest_place, self.events
         for event in events:
@@ -138,7 +146,7 @@ class ExecutorProcess:
             while place in taken:
                 place = place % (PLACES - 1) + 1
             taken[place] = event
-            event.state, event.progress, event.void = State.RUNNING, None, False  # it may run again
+            event.state, event.progress, event.void = InFlightState.RUNNING, None, False  # it may run again
             message = event.delivery.message
             items.append(Item(message.id, message.body, message.headers, message.published, place))
         self._latest_place = place
@@ -147,22 +155,22 @@ class ExecutorProcess:
         self.send(Work(queue, items))
 
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
-        """The executor has reported these places. Removes and returns their events."""
+        """Removes and returns the events at these places on the scoreboard."""
         taken = [self.events.pop(place) for place in places]
         for event in taken:
             self.load[event.delivery.queue] -= 1
         return taken
 
     def take_finished(self) -> list[InFlightEvent]:
-        """After its death: removes and returns the events that it had consumed and not reported."""
+        """Removes and returns the events that a dead executor had consumed but not yet reported."""
         return self.take([place for place in self.events if self._scoreboard.states[place] == FINISHED])
 
     def has_not_started(self, event: InFlightEvent) -> bool:
-        """It has this event, which waits behind others."""
+        """Returns whether this executor holds the event and has not started it."""
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
 
     def busy(self) -> list[Busy]:
-        """Its busy slots."""
+        """Returns the slots in which an event is running."""
         now = time.monotonic()
         busy = []
         slot = 0
@@ -176,24 +184,24 @@ class ExecutorProcess:
         return busy
 
     def interrupt(self, busy: Busy) -> None:
-        """Raises TimeLimitReached or EventCancelled in this slot's worker, whatever it is due for."""
+        """Raises EventCancelled in the slot's worker if its event was cancelled, and TimeLimitReached otherwise."""
         if busy.event.cancelled is not None:
             self._scoreboard.end(busy.slot, busy.since)
         self.signal(SOFT_LIMIT)
 
     def noted(self, stacks: dict[int, str]) -> None:
-        """It has said where its workers are."""
+        """Stores the stacks that the executor has reported."""
         self._stacks = {self.events[place]: stack for place, stack in stacks.items() if place in self.events}
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
-        """Its workers have reported how far these events are."""
+        """Stores the progress that workers have reported, each as (queue, event id, progress)."""
         latest = {(queue, event_id): progress for queue, event_id, progress in reports}
         for event in self.events.values():
             its = event.delivery.queue, event.delivery.message.id
             event.progress = latest.get(its, event.progress)
 
     def running(self) -> list[list[InFlightEvent]]:
-        """What runs in each slot, or ran when it died: one event, or those of a batch."""
+        """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
         batches: dict[str, list[InFlightEvent]] = {}
         alone = []
         kinds = {queue.name: queue.kind for queue in self.queues}
@@ -207,19 +215,23 @@ class ExecutorProcess:
 
     # The socket
 
+    def listen(self, on_message: Callback, on_death: Callback) -> None:
+        """Replaces the callbacks, when the executor passes to a new owner."""
+        self._on_message, self._on_death = on_message, on_death
+
     async def answer(self) -> Any:
-        """Its next message, or its exit status if it ends without one."""
+        """Takes over the callbacks and returns the executor's next message, or its exit status if it dies first."""
         answer = self._loop.create_future()
 
         def said(_: ExecutorProcess, what: Any) -> None:
             if not answer.done():
                 answer.set_result(what)
 
-        self.on_message = self.on_death = said
+        self.listen(said, said)
         return await answer
 
     def send(self, message: Down) -> None:
-        """Sends a message, without waiting. To a dead process nothing is sent: ``on_death`` is called anyway."""
+        """Sends a message without blocking. If the process is dead, the message is dropped; ``on_death`` follows."""
         data = frame(message)
         if self._unsent:
             self._unsent += data
@@ -246,7 +258,7 @@ class ExecutorProcess:
             self._loop.remove_writer(self._sock)
 
     def _readable(self) -> bool:
-        """Returns False if there was nothing to read."""
+        """Reads and dispatches the executor's messages. Returns False if there was nothing to read."""
         try:
             data = self._sock.recv(READ_AT_ONCE)
         except BlockingIOError:
@@ -257,14 +269,14 @@ class ExecutorProcess:
             self._loop.remove_reader(self._sock)
             return False
         for message in self._frames.feed(data):
-            self.on_message(self, message)
+            self._on_message(self, message)
         return True
 
     # Its end
 
     def end(self) -> None:
-        """Tells it to start nothing more, finish, and exit. If it still runs when its last event is done and the
-        grace is over, because of a thread of the application, it is killed."""
+        """Tells the executor to finish its running events and exit. If a thread of the application keeps it alive
+        after its last event and the grace period, it is killed."""
         if self.stopping:
             return
         self.stopping = True
@@ -281,18 +293,17 @@ class ExecutorProcess:
         self._loop.call_later(self._grace, look)
 
     def kill(self) -> None:
-        """Kills it, with all that it started if it leads a process group."""
+        """Kills the executor, and its whole process group if it leads one."""
         with contextlib.suppress(ProcessLookupError):
             leads = os.getpgid(self.pid) == self.pid
             (os.killpg if leads else os.kill)(self.pid, signal.SIGKILL)
 
     def signal(self, number: int) -> None:
-        """Sends it a signal."""
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
     def ended(self, status: int) -> None:
-        """It has ended. Reads its last messages, calls ``on_death``, and closes what is open."""
+        """Handles the exit of the process: reads its last messages, closes the socket and calls ``on_death``."""
         self.process.returncode = status
         # Kill what it started and left behind. On macOS, a group without a process is a PermissionError.
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -302,58 +313,65 @@ class ExecutorProcess:
         self._loop.remove_reader(self._sock)
         self._loop.remove_writer(self._sock)
         self._sock.close()
-        self.on_death(self, status)
+        self._on_death(self, status)
         self._scoreboard.close()
 
 
 class Updated(DeclarationError):
-    """Postroom has been updated, and ``Executors.on_update`` was called."""
+    """No executor can start, because Postroom itself was updated while this consumer ran."""
 
 
 class Executors:
-    """All executors of this consumer. It starts them, and notices when one has ended. ``grace``: see ``Options``."""
+    """Starts and reaps all executors of this consumer. ``on_update`` is called if Postroom itself was updated after
+    the first executor started, so that no further one can start."""
 
-    def __init__(self, start: Start, grace: float, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, start: Start, grace: float, loop: asyncio.AbstractEventLoop, on_update: Callable[[], None]
+    ) -> None:
         self._start = start
         self.grace = grace
         self._loop = loop
         self._by_pid: dict[int, ExecutorProcess] = {}
-        self.on_update: Callable[[], None] = lambda: None  # Postroom has been updated, so no more executors can start
+        self.on_update = on_update
+        self._any_started = False
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
-    def start(self, serves: bool = True) -> ExecutorProcess:
-        """Starts an executor. ``serves``: it is for events, so it counts among ``all``."""
-        executor = ExecutorProcess(self._start, self.grace, self._loop)
-        executor.serves = serves
+    def start(
+        self, on_message: Callback, on_death: Callback, serves: bool = True, alone: bool = False
+    ) -> ExecutorProcess:
+        executor = ExecutorProcess(self._start, self.grace, self._loop, on_message, on_death, serves, alone)
         self._by_pid[executor.pid] = executor
         return executor
 
     async def first(self, serves: bool = True) -> tuple[ExecutorProcess, Declared]:
-        """Starts an executor, and waits until it has imported the application. Returns it with what the application
-        declares. It then waits to be told what to do. Raises DeclarationError if the import fails, and
-        ChildProcessError if the executor ends without a reason."""
-        executor, answer = self.start(serves), None
+        """Starts an executor, waits until it has imported the application, and returns it with the declarations.
+        Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
+        error."""
+        executor, answer = self.start(_ignore, _ignore, serves), None
         try:
             answer = await executor.answer()
         finally:
             if not isinstance(answer, Declared):
                 executor.kill()
         if isinstance(answer, Declared):
+            self._any_started = True
             return executor, answer
         if not isinstance(answer, StartFailed):
             raise ChildProcessError(f"the executor {how_it_ended(answer)} while it started")
         if answer.outdated:
-            self.on_update()
+            if self._any_started:
+                self.on_update()
             raise Updated(answer.reason)
         raise DeclarationError(answer.reason)
 
     @property
     def all(self) -> list[ExecutorProcess]:
-        """Those for events that have not ended."""
+        """The live executors, except the one that runs hooks."""
         return [executor for executor in self._by_pid.values() if executor.serves]
 
     def recall(self, event: InFlightEvent, how: Cancelling) -> bool:
-        """Asks for this event if it has not started. Otherwise returns whether ``how`` allows to end it."""
+        """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
+        because it has not started, or because ``how`` allows stopping a running event."""
         for executor in self.all:
             if executor.has_not_started(event):
                 if not executor.alone:
@@ -362,22 +380,21 @@ class Executors:
         return how is not Cancelling.UNSTARTED
 
     def has_not_started(self, event: InFlightEvent) -> bool:
-        """One of them has this event, which waits there."""
+        """Returns whether an executor holds the event and has not started it."""
         return any(executor.has_not_started(event) for executor in self.all)
 
     def load(self, queue: str) -> int:
-        """How many events of the queue they have."""
+        """Returns how many events of the queue the executors hold."""
         return sum(executor.load.get(queue, 0) for executor in self._by_pid.values())
 
     def close(self) -> None:
-        """Kills all of them, and the one of ``on_buried``. Does not notice when they end: while the loop is closed,
-        that would write a traceback to stderr."""
+        """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
         for executor in self._by_pid.values():
             executor.kill()
         self._loop.remove_signal_handler(signal.SIGCHLD)
 
     def _reap(self) -> None:
-        # Any child: the first process of a container inherits orphans, and nobody else would reap them.
+        # Reap any child: as the first process of a container, the consumer inherits orphans.
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)

@@ -24,8 +24,8 @@ T = TypeVar("T")
 
 
 def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
-    """Consumes in this process until SIGTERM or SIGINT. ``prints``: writes a line to stdout for every consumed event.
-    Returns the exit status. Raises PostroomError if it cannot begin."""
+    """Consumes in this process until SIGTERM or SIGINT, and returns the exit status. ``prints`` writes a line to
+    stdout for every consumed event. Raises PostroomError if the consumer cannot start."""
     declared = declare(Start(app, flags, [], True))
     serving = chosen(declared, queues)
     broker, log, loop = connect(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()

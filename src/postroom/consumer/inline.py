@@ -1,7 +1,7 @@
-"""A consumer without executors: the workers run in its own process, one event or one batch at a time, without time
-limits. Deliveries, verdicts and limits are those of any other consumer.
+"""A consumer without executors, for ``process_queue --in-process`` and for draining queues in tests.
 
-``process_queue --in-process`` is one, and so is each drain of a test.
+Workers run in the consumer's process, one event or batch at a time, without time limits. Deliveries, verdicts and
+queue limits work as in any other consumer.
 """
 
 import asyncio
@@ -27,30 +27,31 @@ from postroom.executor.protocol import (
 from postroom.executor.report import Report
 from postroom.executor.runner import QueueRunner
 from postroom.executor.slot import Slot
+from postroom.policy.verdict import Moment
 from postroom.queues import registry
 from postroom.queues.assign import WorkerKind
 from postroom.wire.headers import marked
 from postroom.wire.message import Headers, Message
 
 from .deliveries import Deliveries
-from .in_flight import InFlightEvent, State
+from .in_flight import InFlightEvent, InFlightState
 from .log import Log, name
 from .queue_state import QueueState
+from .settlement import current_moment
 
 log = logging.getLogger("postroom")
 
-FINISH_WITHIN = 2.0
-"""Seconds to settle what is left when the consumer ends."""
+FINISH_TIMEOUT = 2.0  # seconds to settle the remaining events at shutdown
 
-Outcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
-"""Events, what became of them, and what the worker raised."""
+InlineOutcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
+"""The events of one run, their outcome, and the exception that the worker raised, if any."""
 
 Job = Callable[[], None]
 
 
 class InlineConsumer:
-    """``run`` consumes on the calling thread. Everything else happens on ``loop``: ``wait`` runs a coroutine there,
-    and returns its result."""
+    """Runs workers on the thread that calls ``run``, and everything else on ``loop``. ``wait`` must run a coroutine
+    on that loop and return its result."""
 
     def __init__(
         self,
@@ -58,25 +59,25 @@ class InlineConsumer:
         loop: asyncio.AbstractEventLoop,
         wait: Callable[[Coroutine[Any, Any, Any]], Any],
         log: Log,
+        moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.reports: dict[str, Report] = {}
-        self.deliveries = Deliveries(broker, loop, "in-process", log)
+        self.deliveries = Deliveries(broker, loop, "in-process", log, self._on_buried, moment=moment)
         self.settlement = self.deliveries.settlement
         self._loop = loop
         self._wait = wait
-        self.settlement.on_buried = self._on_buried
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
         self._slot = Slot(self._scoreboard, 0, None)
         self._messages: list[Done | Failed] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
-        self.outcomes: list[Outcome] = []
-        self._calls: deque[Job] = deque()  # of functions of on_buried
+        self.outcomes: list[InlineOutcome] = []
+        self._calls: deque[Job] = deque()  # pending calls of on_buried hooks
         self._changed = asyncio.Event()
         self._stopping = False
         self._finishing: asyncio.Task[None] | None = None
 
     async def open(self, serving: list[QueueDeclaration]) -> None:
-        """Connects, and takes events of these queues from now on."""
+        """Connects to the broker and subscribes to these queues."""
         await self.deliveries.session.open()
         self.serve(serving)
 
@@ -92,27 +93,20 @@ class InlineConsumer:
             self._scoreboard.close()
 
     def stop(self) -> None:
-        """Takes no further events. ``run`` returns when the events that it has are settled. Call this on the loop."""
+        """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
         self._stopping = True
         self._changed.set()
 
     def serve(self, serving: list[QueueDeclaration]) -> None:
-        """Takes events of these queues. Call this on the loop."""
+        """Subscribes to these queues. Call this on the loop."""
         self.deliveries.serve(serving)
         for queue in self.deliveries.queues.values():
             if queue.prefetch is None:
-                queue.feed, queue.run_alone = self._changed.set, self._run_alone
+                queue.attach(self._changed.set)
                 self.deliveries.subscribe(queue, 1)
 
-    def _run_alone(self, event: InFlightEvent) -> None:
-        """Every event runs alone here."""
-        queue = self.deliveries.queues[event.delivery.queue]
-        queue.forget_suspect(event)
-        queue.add(event)
-        self._changed.set()
-
     async def _next(self) -> Job | None:
-        """Settles the events that have run, and waits for something to do on the workers' thread. None: the end."""
+        """Settles finished events, then returns the next job for the workers' thread, or None at shutdown."""
         outcomes, self.outcomes = self.outcomes, []
         self.settle(outcomes)
         while self._finishing is None or not self._finishing.done():
@@ -122,7 +116,7 @@ class InlineConsumer:
                 for _, queue in sorted(self.deliveries.queues.items()):
                     if events := self.take(queue):
                         for event in events:
-                            event.state = State.RUNNING
+                            event.state = InFlightState.RUNNING
                         for event in events:
                             if marked(event.delivery.message.headers):
                                 await self.settlement.note_alone(event)
@@ -134,7 +128,7 @@ class InlineConsumer:
         return None
 
     def take(self, queue: QueueState) -> list[InFlightEvent]:
-        """The event or the batch of this queue that is to run now, if there is one."""
+        """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
         if queue.alone:
             return queue.alone.popleft()
         events, due = queue.next(1, lambda _: ((), ())) if queue.waiting else ([], None)
@@ -142,15 +136,14 @@ class InlineConsumer:
             self._loop.call_later(max(0.001, due), self._changed.set)
         return events
 
-    def settle(self, outcomes: list[Outcome]) -> None:
-        """These events have run."""
+    def settle(self, outcomes: list[InlineOutcome]) -> None:
         for events, outcome, _ in outcomes:
             self.settlement.settle(events, outcome)
 
     async def _finish(self) -> None:
         for queue in self.deliveries.queues.values():
             self.deliveries.unsubscribe(queue)
-        await self.settlement.finish(FINISH_WITHIN)
+        await self.settlement.finish(FINISH_TIMEOUT)
         self._changed.set()
 
     async def _on_buried(self, event: Delivery, headers: Headers) -> None:
@@ -170,18 +163,17 @@ class InlineConsumer:
     # On the thread that runs the workers
 
     def buried(self, event: Delivery, errors: list[BaseException]) -> None:
-        """The functions of ``on_buried`` have run for this event, and raised these."""
+        """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
         for error in errors:
             log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
 
     def start(self, queue: str) -> Report:
-        """Starts the queue's worker. Raises what its start raises."""
+        """Starts the queue's worker. Exceptions from its setup propagate."""
         report = Report(self.runner_for(queue), self._scoreboard, self._messages.append, errors=self._errors)
         self.reports[queue] = report
         return report
 
     def runner_for(self, queue: str) -> QueueRunner:
-        """Returns a new runner for the queue's worker."""
         return QueueRunner(registry.assignments()[queue])
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:

@@ -1,4 +1,4 @@
-"""The order of a queue with ``order_by``: one event of a key runs at a time, and the next when it has left."""
+"""Implements ``order_by``: the events of a key run one at a time, in the order of delivery."""
 
 from collections import deque
 from collections.abc import Callable
@@ -6,15 +6,14 @@ from collections.abc import Callable
 from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message
 
-from .in_flight import InFlightEvent, State
+from .in_flight import InFlightEvent, InFlightState
 from .timers import Timers
 
 
 class KeyOrder:
-    """``on_turn`` is called with an event when it may run, and again for each retry. ``on_retrying`` is called when
-    the number of events that wait for a retry has changed. An event without a key, which only a foreign program
-    publishes, may run at once.
-    """
+    """Keeps a line of events for each key. ``on_turn`` is called with an event when it may run, and again for each
+    retry. ``on_retrying`` is called when the number of events awaiting a retry changes. An event without a key, which
+    only a foreign program publishes, may run at once."""
 
     def __init__(self, on_turn: Callable[[InFlightEvent], None], on_retrying: Callable[[], None]) -> None:
         self._on_turn = on_turn
@@ -24,11 +23,11 @@ class KeyOrder:
 
     @property
     def retrying(self) -> list[InFlightEvent]:
-        """The events that wait in their place for a retry."""
+        """The events that await a retry at the head of their line."""
         return [self._keys[key][0] for key in self._timers]
 
     def arrived(self, event: InFlightEvent) -> None:
-        """The event has been delivered, after the earlier ones of its key."""
+        """Appends the event to its key's line, and lets it run if it is the first."""
         key = h.key(event.delivery.message.headers)
         if key is None:
             self._on_turn(event)
@@ -39,14 +38,14 @@ class KeyOrder:
             self._on_turn(event)
 
     def left(self, event: InFlightEvent) -> None:
-        """The event is done or buried: the next of its key may run."""
+        """Removes a finished or buried event, and lets the next event of its key run."""
         if self.withdrawn(event):
             behind = self._keys.get(h.key(event.delivery.message.headers) or "")
             if behind:
                 self._on_turn(behind[0])
 
     def remove(self, event: InFlightEvent) -> None:
-        """The event will not run. If it is the first of its key, the others wait until it has left."""
+        """Takes a cancelled event out of its line. If it is the first, it keeps blocking the line until ``left``."""
         key = h.key(event.delivery.message.headers) or ""
         events = self._keys.get(key, deque())
         if event not in events:
@@ -57,14 +56,14 @@ class KeyOrder:
             timer.cancel()
 
     def retry(self, event: InFlightEvent, headers: Headers, delay: float) -> None:
-        """The event runs again in ``delay`` seconds, with these headers. Those behind it wait."""
+        """Retries the event in ``delay`` seconds with these headers. Later events of its key keep waiting."""
         message = event.delivery.message
         event.delivery.message = Message(message.id, message.body, headers, message.published)
-        event.state = State.WAITING
+        event.state = InFlightState.WAITING
         self.delay(event, delay)
 
     def delay(self, event: InFlightEvent, seconds: float) -> None:
-        """The event may run in so many seconds."""
+        """Calls ``on_turn`` for the event after ``seconds``."""
         key = h.key(event.delivery.message.headers)
         assert key is not None
 
@@ -76,12 +75,9 @@ class KeyOrder:
         self._on_retrying()
 
     def withdraw(self, waiting: list[InFlightEvent], which: Callable[[InFlightEvent], bool]) -> list[InFlightEvent]:
-        """Removes and returns the events that ``which`` selects and that do not run. Those of a key are in their
-        order.
-
-        ``waiting``: the selected events that were free to run. The result also has those that wait for a retry, and
-        those behind another event.
-        """
+        """Removes and returns the unstarted events that ``which`` selects, each key's in order. ``waiting`` are the
+        selected events that were free to run. The result adds those that await a retry or wait behind another
+        event."""
         not_started = {*waiting, *self.retrying}
         gone = [event for event in waiting if h.key(event.delivery.message.headers) is None]
         for key, events in list(self._keys.items()):
@@ -98,8 +94,8 @@ class KeyOrder:
         return gone
 
     def withdrawn(self, event: InFlightEvent) -> bool:
-        """The event goes back to its queue. Returns False if it was not the first of its key, because the broker had
-        taken it back."""
+        """Removes the event from the head of its line, without starting the next. Returns False if it is not at the
+        head, as after a lost connection."""
         key = h.key(event.delivery.message.headers)
         events = self._keys.get(key) if key is not None else None
         if key is None or not events or events[0] is not event:
@@ -110,7 +106,6 @@ class KeyOrder:
         return True
 
     def clear(self) -> None:
-        """The broker has taken all events back."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

@@ -1,8 +1,7 @@
-"""Counts what this consumer does, and appends the numbers to two streams in the broker, for all who show them.
+"""Collects this consumer's metrics and appends them to two streams in the broker.
 
-``metrics.stream`` has a record for each minute in which something happened. ``finished.recent.stream`` has the events
-themselves, every few seconds. ``operate/history.py`` reads both. What cannot be appended waits here, and never delays
-an event.
+``metrics.stream`` gets a record for each minute with activity. ``finished.recent.stream`` gets a list of finished
+events every few seconds. ``operate/history.py`` reads both. A failed append is retried, and never delays an event.
 """
 
 import asyncio
@@ -27,34 +26,29 @@ from .metrics_records import BOUNDS, FINISHED, METRICS, Counts, Finished, Finish
 
 log = logging.getLogger("postroom")
 
-EVERY: Final = 5.0
-"""Seconds between looks whether there is something to append."""
-MOST_OF_QUEUE: Final = 100
-"""Finished events of a queue in one record. The others are only counted."""
-MOST_FINISHED: Final = 500
-"""Those of all queues."""
+APPEND_INTERVAL: Final = 5.0
+APPEND_TIMEOUT: Final = 2.0
+MAX_FINISHED_PER_QUEUE: Final = 100  # finished events listed in one record; the rest are only counted
+MAX_FINISHED: Final = 500  # the same, for all queues together
 METRICS_BYTES: Final = 200.0
 FINISHED_BYTES: Final = 2000.0
-"""Bytes a second that a consumer appends at most to each stream. After a large record it waits longer."""
-WITHIN: Final = 2.0
-"""Seconds for an append."""
-SILENT: Final = 600.0
-"""Seconds without a successful append, after which the log says so."""
+"""The bytes per second that a consumer may append to each stream. After a large record it waits longer."""
+WARN_AFTER: Final = 600.0  # seconds without a successful append before a warning is logged
 
 
 class Metrics:
-    """The numbers since the latest records. ``Log`` calls this for everything that happens, so it must be cheap: once
-    for each report of an executor, not for each event."""
+    """The metrics collected since the last append. Updates must be cheap, so they are made once for each report of an
+    executor, not for each event."""
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
-        self.minute = 0  # of the latest record of these
+        self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.finished: list[Finished] = []
         self.omitted: defaultdict[str, int] = defaultdict(int)
         self._listed: defaultdict[str, int] = defaultdict(int)  # how many of ``finished`` each queue has
 
     def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
-        """Events of one queue. ``seconds``: how long each took."""
+        """Counts successful events of one queue, which took ``seconds`` each."""
         first, number, now = events[0], len(events), time.time()
         counts = self.counts[first.queue]
         counts.consumed += number
@@ -70,14 +64,14 @@ class Metrics:
         self._list(events, now, seconds, "consumed")
 
     def not_consumed(self, event: Delivery, seconds: float | None, outcome: str) -> None:
-        """The attempt ended in another way. ``outcome``: see ``Finished``."""
+        """Counts an unsuccessful attempt. ``outcome`` is the name of a field of ``Outcomes``."""
         counts = self.counts[event.queue]
         setattr(counts, outcome, getattr(counts, outcome) + 1)
         self._list([event], time.time(), seconds, outcome)
 
     def _list(self, events: Sequence[Delivery], now: float, seconds: float | None, outcome: str) -> None:
         queue = events[0].queue
-        room = min(MOST_OF_QUEUE - self._listed[queue], MOST_FINISHED - len(self.finished), len(events))
+        room = min(MAX_FINISHED_PER_QUEUE - self._listed[queue], MAX_FINISHED - len(self.finished), len(events))
         if room < len(events):
             self.omitted[queue] += len(events) - room
         if room:
@@ -87,16 +81,16 @@ class Metrics:
                 self.finished.append(Finished(queue, message.id, now, seconds, attempt, outcome))
 
     def take_counts(self) -> MetricsRecord | None:
-        """The counts for a record, at the end of each minute, and soon after a quiet one. Begins again."""
+        """Returns the counts as a record and resets them, at most once in each minute. Otherwise returns None."""
         now = time.time()
         if not self.counts or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
         taken, self.counts = self.counts, defaultdict(Counts)
-        return MetricsRecord(socket.gethostname(), os.getpid(), now - EVERY, taken)  # they are of the time before
+        return MetricsRecord(socket.gethostname(), os.getpid(), now - APPEND_INTERVAL, taken)  # the past interval
 
     def take_finished(self) -> FinishedRecord | None:
-        """The finished events for a record, if there are any. Begins again."""
+        """Returns the finished events as a record and resets the list. Returns None if there are none."""
         if not self.finished:
             return None
         taken = self.finished, self.omitted
@@ -105,8 +99,8 @@ class Metrics:
 
 
 class MetricsWriter:
-    """Appends the numbers to the streams. While the broker is away, one record of each stream waits, and the next one
-    goes on counting."""
+    """Appends the metrics to the streams. While the broker is unavailable, one record for each stream is kept for a
+    retry, and counting continues into the next."""
 
     def __init__(self, broker: Broker, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -116,21 +110,20 @@ class MetricsWriter:
         )
 
     async def run(self) -> None:
-        """Appends until it is cancelled."""
+        """Appends periodically until the task is cancelled."""
         while True:
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(APPEND_INTERVAL)
             for each in self._appenders:
                 await each.append()
 
     async def finish(self) -> None:
-        """Appends what is left, unless the broker is away."""
+        """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
         self._metrics.minute = 0
         await asyncio.gather(*[each.append(at_once=True) for each in self._appenders if not each.failing])
 
 
 class _Appender:
-    """Appends records to one stream. ``take``: returns the next one, if there is one. ``failing``: the latest attempt
-    failed."""
+    """Appends the records that ``take`` returns to one stream. ``failing`` is true if the last append failed."""
 
     def __init__(self, broker: Broker, stream: str, bytes_a_second: float, take: Callable[[], Struct | None]) -> None:
         self.failing = False
@@ -143,8 +136,8 @@ class _Appender:
         self._succeeded = time.monotonic()
 
     async def append(self, at_once: bool = False) -> None:
-        """Appends the next record, if it is time for it. If that fails, the record waits. ``at_once``: time does not
-        matter."""
+        """Appends the next record if the byte rate allows it, or regardless with ``at_once``. Keeps the record for
+        the next call if the append fails."""
         if at_once or (not self._waiting and time.monotonic() >= self._free_at):
             record = self._take()
             if record is not None:
@@ -154,10 +147,10 @@ class _Appender:
         if not self._waiting:
             return
         try:
-            await asyncio.to_thread(self._broker.publish, self._stream, self._waiting, 0, WITHIN)
+            await asyncio.to_thread(self._broker.publish, self._stream, self._waiting, 0, APPEND_TIMEOUT)
         except (BrokerError, PublishError) as error:
             self.failing = True
-            if time.monotonic() - self._succeeded > SILENT:
+            if time.monotonic() - self._succeeded > WARN_AFTER:
                 log.warning("the metrics of this consumer cannot be stored: %s", error)
                 self._succeeded = time.monotonic()
             return

@@ -1,4 +1,4 @@
-"""The numbers and finished events that consumers append to two streams in the broker."""
+"""The records that consumers append to the two metrics streams."""
 
 from operator import add
 from typing import Final
@@ -12,28 +12,20 @@ METRICS: Final = "metrics.stream"
 FINISHED: Final = "finished" + RECENT_SUFFIX
 
 BOUNDS: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3600.0)
-"""Seconds: the upper bounds of the histograms' buckets. One more bucket has what is longer."""
+"""The upper bounds of the histogram buckets, in seconds. A final bucket counts longer durations."""
 
 
 class Outcomes(Struct, array_like=True):
-    """How the attempts to consume a queue's events ended. Every attempt counts once:
-
-    ``consumed``. ``failed``: it raised or crashed, and is tried again. ``retried``: the worker raised ``Retry``.
-    ``buried``: it is a dead letter now. ``dropped``: the worker raised ``Drop``, or the event had expired, or nobody
-    waited for the reply any more, or somebody cancelled it, or another event ran in its place (``unique_by``).
-
-    ``seconds``: how long all consumed events took together.
-    """
+    """Counts a queue's attempts by outcome. Every attempt is counted once."""
 
     consumed: int = 0
-    failed: int = 0
-    retried: int = 0
+    failed: int = 0  # raised or crashed, and will be retried
+    retried: int = 0  # the worker raised ``Retry``
     buried: int = 0
-    dropped: int = 0
-    seconds: float = 0.0
+    dropped: int = 0  # by ``Drop`` or ``unique_by``, expired, cancelled, or a request whose caller had given up
+    seconds: float = 0.0  # the total run time of the consumed events
 
     def add_outcomes(self, other: "Outcomes") -> None:
-        """Adds those of another consumer or time."""
         self.consumed += other.consumed
         self.failed += other.failed
         self.retried += other.retried
@@ -43,13 +35,13 @@ class Outcomes(Struct, array_like=True):
 
 
 class Counts(Outcomes, array_like=True):
-    """All numbers of a queue.
+    """All metrics of a queue.
 
-    ``durations``: how many consumed events took how long, by ``BOUNDS``. ``waited`` and ``waits``: the same as
-    ``seconds`` and ``durations`` for the time from the publish to the start. That includes a delay; later attempts
-    are left out. Short events that finish within 5 ms count like their average.
+    ``durations`` is a histogram of the run times of consumed events, with the buckets of ``BOUNDS``. ``waited`` and
+    ``waits`` are the total and the histogram of the time from publish to first start, including any delay. Short
+    events that finish within 5 ms of each other are counted with their average.
 
-    ``started`` and ``died``: executors of the queue. One that serves several queues counts for each.
+    ``started`` and ``died`` count executors. An executor that serves several queues counts for each.
     """
 
     durations: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
@@ -59,7 +51,6 @@ class Counts(Outcomes, array_like=True):
     died: int = 0
 
     def add(self, other: "Counts") -> None:
-        """Adds those of another consumer or time."""
         self.add_outcomes(other)
         self.durations = list(map(add, self.durations, other.durations))
         self.waited += other.waited
@@ -69,8 +60,8 @@ class Counts(Outcomes, array_like=True):
 
 
 class Finished(Struct, array_like=True):
-    """An attempt that has ended. ``ended``: seconds since the epoch. ``seconds``: how long it took; None if that is
-    not known. ``attempt``: 1 for the first. ``outcome``: as the fields of ``Counts``."""
+    """A finished attempt. ``ended`` is a Unix time, and ``seconds`` the duration, if known. ``attempt`` counts from
+    1. ``outcome`` is the name of a field of ``Outcomes``."""
 
     queue: str
     id: str
@@ -81,7 +72,7 @@ class Finished(Struct, array_like=True):
 
 
 class MetricsRecord(Struct):
-    """An entry of ``metrics.stream``. ``at``: seconds since the epoch, in the minute that it is about."""
+    """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers."""
 
     host: str
     pid: int
@@ -90,7 +81,7 @@ class MetricsRecord(Struct):
 
 
 class FinishedRecord(Struct):
-    """An entry of ``finished.recent.stream``. ``omitted``: how many events of each queue it leaves out."""
+    """An entry of ``finished.recent.stream``. ``omitted`` counts, by queue, the events that are not listed."""
 
     host: str
     pid: int

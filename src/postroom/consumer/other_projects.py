@@ -11,13 +11,13 @@ from postroom.policy.report import stranger
 
 log = logging.getLogger("postroom")
 
-SETTLED: Final = 2.0
-"""Seconds after which consumers that start together can answer."""
+STARTUP_DELAY: Final = 2.0  # seconds to wait, so that consumers that start together can all answer
 
 
 async def look_for_other_projects(broker: Broker, queues: Collection[str], project: Collection[str]) -> None:
-    """``project``: see ``queues.project``. Asks once, and is silent if the consumers cannot be asked."""
-    await asyncio.sleep(SETTLED)
+    """Asks the other consumers of these queues once, and warns if one belongs to a different ``project`` (see
+    ``queues.project``). Does nothing if they cannot be asked."""
+    await asyncio.sleep(STARTUP_DELAY)
     try:
         answers = await asyncio.to_thread(broker.all_figures, list(queues))
         shared = {
@@ -25,7 +25,7 @@ async def look_for_other_projects(broker: Broker, queues: Collection[str], proje
         }
         reports = await asyncio.to_thread(broker.reports, shared, ANSWER_TIMEOUT)
     except BrokerError:
-        return  # a consumer needs no permission to ask others
+        return  # a consumer may lack the privileges to ask others
     for queue in queues:
         other = stranger([report for report in reports if report.queue == queue], project)
         if other is not None:

@@ -1,4 +1,4 @@
-"""Which executors serve which queues, and how they are replaced when the code has changed."""
+"""Assigns queues to executor pools, and replaces the pools when the code is reloaded."""
 
 import asyncio
 import logging
@@ -19,12 +19,9 @@ log = logging.getLogger("postroom")
 
 
 class Placement:
-    """Small queues share an executor, unless their worker needs the main thread. Each other queue has its own, or
-    several.
-
-    ``choose``: picks the queues that this consumer serves, or raises PostroomError. ``served``: is called with them
-    whenever executors of new code serve.
-    """
+    """Puts small queues into one shared pool, unless their worker needs the main thread, and each other queue into
+    its own. ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
+    the queues whenever new pools take over."""
 
     def __init__(
         self,
@@ -47,14 +44,14 @@ class Placement:
         self._take_over(self._form(queues, first))
 
     def stop(self) -> None:
-        """Takes no more events, and starts no more executors."""
+        """Stops taking events and starting executors, and cancels a reload in progress."""
         if self._reloading is not None:
             self._reloading.cancel()
         for pool in self._serving:
             pool.stop()
 
     def _form(self, queues: list[QueueDeclaration], first: ExecutorProcess) -> list[ExecutorPool]:
-        """New pools for these queues, whose executors start. The first pool has ``first`` already."""
+        """Creates and starts the pools for these queues. The first pool adopts the executor ``first``."""
         pools: list[ExecutorPool] = []
 
         def add(group: list[QueueDeclaration]) -> ExecutorPool:
@@ -65,8 +62,8 @@ class Placement:
             return apart
 
         def split(unable: list[QueueDeclaration], reasons: dict[str, str]) -> None:
-            """Queues whose workers cannot start get a pool of their own, so that the others go on. So does each queue
-            whose worker needs the main thread."""
+            """Moves queues whose workers cannot start to a separate pool, so that the others keep running. Each queue
+            whose worker needs the main thread gets its own pool."""
             misplaced = [queue for queue in unable if wants_main_thread(reasons[queue.name])]
             for queue in misplaced:
                 log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
@@ -87,7 +84,7 @@ class Placement:
         return pools
 
     def _take_over(self, fresh: list[ExecutorPool]) -> None:
-        """These pools serve from now on. Those before them finish what they have."""
+        """Switches to the ``fresh`` pools. The old executors finish their running events and exit."""
         old, self._serving = self._serving, fresh
         for pool in old:
             for executor in pool.stop():
@@ -98,11 +95,11 @@ class Placement:
             pool.serve()
         self._served(declarations)
 
-    # New code: fresh executors load it, while the connection and the events in flight stay
+    # Reloading: new executors import the code, while the connection and the events in flight stay
 
     def reload(self) -> None:
-        """Loads the code. If that is under way already, it begins again. If the new code cannot start, that is
-        logged, and the old code goes on."""
+        """Reloads the code, restarting any reload in progress. If the new code cannot start, logs the error and keeps
+        the old code running."""
         if self._reloading is not None:
             self._reloading.cancel()
         self._reloading = asyncio.get_running_loop().create_task(self._reload())
@@ -132,8 +129,8 @@ class Placement:
         log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)
 
     async def _started(self, fresh: list[ExecutorPool]) -> None:
-        """Waits until executors have started for all queues. Queues that could not start with the old code need not
-        start with the new one, unless that is all of them. Raises DeclarationError."""
+        """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
+        already failed with the old code may fail again, unless all queues did."""
         queues = self._deliveries.queues.values()
         could_not = {queue.name for queue in queues if not queue.executors}
         if len(could_not) == len(queues):
@@ -145,8 +142,8 @@ class Placement:
 
 
 def _is_small(queue: QueueDeclaration) -> bool:
-    """Whether the queue shares an executor: it needs only one thread, and its events are short. So little is lost
-    when an event of another queue kills the executor."""
+    """Returns whether the queue may share an executor: it needs only one thread, and its events are short, so little
+    is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     return (
         short and queue.processes == queue.concurrency == 1 and queue.kind != WorkerKind.ASYNC and not queue.dedicated

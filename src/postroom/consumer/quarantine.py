@@ -1,87 +1,73 @@
-"""Events that may have killed an executor or a whole consumer: they run alone, so that only the guilty one is blamed.
+"""Runs events that may have killed an executor or a consumer in isolation, so that only the culprit is blamed.
 
-Such a suspect comes about in two ways:
+An event becomes such a *suspect* in two ways:
 
-- Several events ran when an executor died. Each of them, or each half of a batch, runs again alone:
+- Several events were running when an executor died. Each of them, or each half of a batch, runs again alone: see
   ``QueueState.alone``.
-- The event came back twice without an outcome because its consumer was gone, or it has killed an executor before.
-  Then a header marks it.
+- The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
+  *marks* it.
 
-Just before a marked event starts, the broker notes that. If it then comes back without an outcome, that counts as a
-crash. A return alone proves nothing: lost connections and cancelled subscriptions also return events that never ran.
+Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
+crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
 
-Older versions count every return of a marked event. So a consumer holds only one: it may run as soon as the others
-have gone back, as copies that arrive a little later.
+Older versions count every redelivery of a marked event as a crash. So a consumer holds only one marked event, and
+starts it only after it has rescheduled the others with a short delay.
 """
 
 import asyncio
 import random
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from postroom.policy.blame import blame
-from postroom.wire import headers as h
 
+from .deliveries import Deliveries
 from .executor_process import ExecutorProcess, Executors
-from .in_flight import InFlight, InFlightEvent, State
+from .in_flight import InFlightEvent, InFlightState
 from .queue_state import QueueState
-from .settlement import Settlement
 from .timers import Timers
 
-if TYPE_CHECKING:
-    from .deliveries import Deliveries
-    from .executor_pool import ExecutorPool
-
-RETURNS: Final = 2  # returns without an outcome that make an event a suspect
-LINGERS: Final = 30.0  # seconds that the executor for suspects waits for another one
-AGAIN_WITHIN: Final = 2.0  # seconds
-LIMITS: Final = 0.1  # seconds between looks whether the limits of a queue let a suspect run
+IDLE_TIMEOUT: Final = 30.0  # seconds that the quarantine executor waits for another suspect
+MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the quarantine is busy
+LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether a queue's limits let a suspect run
 
 
-def is_suspect(event: InFlightEvent, queue: QueueState, in_flight: InFlight, settlement: Settlement) -> bool:
-    """Whether an event that the broker has delivered may not run like any other. Then this takes care of it."""
-    headers = event.delivery.message.headers
-    # After an outage all events that were held come back, and none of them is to blame.
-    blameless = queue.after_outage or queue.outlasts
-    returns = 0 if blameless else in_flight.returns_by_others(event.delivery)
-    often = returns >= RETURNS
-    # If others of its key wait behind it, it is never replaced by a marked copy.
-    keeps_place = queue.order_of(event) is not None
-    if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see ``Settlement.note_alone``
-        settlement.crashed(event, "ended together with its consumer")
-    elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
-        queue.run_alone(event)
-    elif often and not keeps_place:
-        settlement.mark_suspect(event)
-    else:
-        return False
-    return True
+class Pool(Protocol):
+    """The part of ``ExecutorPool`` that its quarantine uses."""
+
+    stopping: bool
+
+    @property
+    def served(self) -> list[QueueState]: ...
+    def start_one(self, alone: bool) -> ExecutorProcess: ...
+    def run(self, executor: ExecutorProcess, queue: str, events: list[InFlightEvent]) -> None: ...
+    def running(self, queue: QueueState) -> list[InFlightEvent]: ...
 
 
 class Quarantine:
-    """Runs the suspects of a pool one at a time, in an executor that has nothing else. ``executor`` exists while
-    there are any."""
+    """Runs a pool's suspects one at a time, in a separate ``executor`` that exists only while there are suspects."""
 
-    def __init__(self, pool: "ExecutorPool", executors: Executors, deliveries: "Deliveries") -> None:
+    def __init__(self, pool: Pool, executors: Executors, deliveries: Deliveries) -> None:
         self.executor: ExecutorProcess | None = None
         self._pool = pool
         self._executors = executors
         self._deliveries = deliveries
         self._settlement = deliveries.settlement
         self._timers = Timers()
-        self._unnoted: InFlightEvent | None = None  # the broker must note its start
+        self._unnoted: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
         self._noting = False
 
     # Which events are suspects
 
     def died(self, executor: ExecutorProcess, how: str) -> list[QueueState]:
-        """An executor of the pool has ended. Counts a crash for the event that killed it. The others wait again, and
-        those that may have killed it will run alone. ``how`` completes the sentence "its executor …". Returns the
-        queues in which events wait again."""
+        """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
+        requeues the rest locally. Returns the queues to feed. ``how`` completes the sentence "its executor …"."""
+        if executor.alone:
+            self.executor = None
         running = executor.running()
         if running:
-            self.open()  # what ran will run again, alone
+            self.open()  # the events that were running will run again, alone
         if executor.stopping and not executor.overdue:
             running = []  # we have ended it
         guilty, groups = blame(running, list(executor.overdue))
@@ -93,18 +79,18 @@ class Quarantine:
         return fed + self._settlement.wait_again(others, executor.alone)
 
     def arrived(self, event: InFlightEvent) -> None:
-        """A marked event has arrived. No other of its key is before it."""
+        """Accepts a suspect that is due to run if the quarantine is free, and postpones it otherwise."""
         queue = self._deliveries.queues[event.delivery.queue]
         if self._is_free():
             queue.awaits_suspect = True
-            # In the next turn of the loop, all that arrived with it are on their way back.
+            # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
             then = partial(self._settlement.after_these, partial(self._keep, event, queue))
             asyncio.get_running_loop().call_soon(then)
             return
         self.open()
         queue.suspects_arrived()
         self._deliveries.adapt(queue)
-        delay = random.uniform(0.1, AGAIN_WITHIN)
+        delay = random.uniform(0.1, MAX_POSTPONE)
         order = queue.order_of(event)
         if order is None:
             self._settlement.mark_suspect(event, delay)
@@ -112,7 +98,7 @@ class Quarantine:
             order.delay(event, delay)
 
     def _is_free(self) -> bool:
-        """Whether the executor can run a marked event, and this consumer has no other suspect, of any queue."""
+        """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
         if self.executor is None or not self.executor.able:
             return False
         if any(queue.alone or queue.awaits_suspect for queue in self._deliveries.queues.values()):
@@ -121,21 +107,21 @@ class Quarantine:
 
     def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
         queue.awaits_suspect = False
-        # Meanwhile the broker may have taken it back, or somebody may have cancelled it.
-        if event.held and event.state is State.WAITING and self._settlement.wait_again([event], alone=True):
+        # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
+        if event.held and event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
             self._unnoted = event
             queue.feed()
 
     # Running them
 
     def feed(self) -> None:
-        """Starts the next group, if nothing runs."""
+        """Starts the next group of suspects if the executor is idle."""
         queues = [queue for queue in self._pool.served if queue.alone]
         queue = next(filter(self._has_room, queues), None)
         if queue is not None:
             self.open()
         elif queues:
-            self._timers.at("limits", LIMITS, self.feed)
+            self._timers.at("limits", LIMITS_INTERVAL, self.feed)
         executor = self.executor
         if executor is None or not executor.able or executor.events or self._noting:
             return
@@ -149,7 +135,7 @@ class Quarantine:
                 queue.throttling.started(events[0])
             self._pool.run(executor, queue.name, events)
         else:
-            self._timers.at("dismiss", LINGERS, self._dismiss)
+            self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
 
     async def _note(self, event: InFlightEvent) -> None:
         await self._settlement.note_alone(event)
@@ -159,20 +145,19 @@ class Quarantine:
         self.feed()
 
     def _has_room(self, queue: QueueState) -> bool:
-        """Whether the limits of the queue let its next group run."""
+        """Returns whether the queue's limits let its next suspect run."""
         if queue.throttling is None:
             return True
         (event,) = queue.alone[0]  # a queue with limits has no batches
         return queue.throttling.has_room(event, self._pool.running(queue))
 
     def open(self) -> None:
-        """Starts its executor, if there is none: suspects will come."""
+        """Starts the quarantine executor, unless it exists or is waiting for a restart."""
         if self.executor is None and "open" not in self._timers and not self._pool.stopping:
-            self.executor = self._pool.start_one()
-            self.executor.alone = True
+            self.executor = self._pool.start_one(alone=True)
 
     def reopen(self, delay: float) -> None:
-        """Its executor has ended. If there are suspects, another one is started in ``delay`` seconds."""
+        """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""
         if any(queue.alone for queue in self._pool.served):
             self._timers.at("open", delay, self.feed)
 

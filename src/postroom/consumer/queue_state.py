@@ -1,4 +1,4 @@
-"""What a consumer knows of a queue: the events that wait, their order, and how many more to take."""
+"""A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
 
 import time
 from collections import deque
@@ -18,10 +18,10 @@ from .in_flight import InFlightEvent
 from .key_order import KeyOrder
 from .rate_limits import RateLimits
 
-MOST_RETRYING: Final = 1000  # events that may wait for a retry in their place, beyond the prefetch
-MOST_BESIDE_SUSPECTS: Final = 20
+MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
+MAX_PREFETCH_WITH_SUSPECTS: Final = 20
 SUSPECT_SECONDS: Final = 30.0
-MOST_SUSPECTED: Final = 1000  # suspects that are remembered; the oldest are forgotten first
+MAX_SUSPECTED: Final = 1000  # suspects that are remembered; the oldest are forgotten first
 
 
 WithExecutors = Callable[["QueueState"], tuple[Iterable[InFlightEvent], Iterable[InFlightEvent]]]
@@ -29,69 +29,66 @@ WithExecutors = Callable[["QueueState"], tuple[Iterable[InFlightEvent], Iterable
 
 
 class QueueState:
-    """One queue. Its state outlives the executors: a reload replaces only ``declaration``.
+    """The local state of one queue. It outlives executors: a reload replaces only ``declaration``.
 
-    ``waiting``: events that no executor has yet, in the order in which they start. ``alone``: groups of suspects. One
-    of a group may have killed an executor, so each group runs with nothing beside it. ``order``: only a queue with
-    ``order_by`` has one. ``throttling``: only a queue with limits has one.
-
-    ``executors``: how many serve the queue; 0 while none can start. ``feed`` gives them the events that wait, and
-    ``run_alone`` is for suspects. ``cannot_start``: why none can start, as last logged. ``prefetch``: how many events
-    we asked the broker for; None while we are not subscribed. ``awaits_suspect``: one is about to be in ``alone``.
-
-    An event that comes back without an outcome may have killed its consumer. Two things show that it did not:
-    ``after_outage``: the broker was away, and nothing but old events has arrived since. ``outlasts``: events run for
-    longer than the broker allows.
-
-    For the watchdog and the status: ``arrived``: an event has arrived since the watchdog last looked. ``tally``: what
-    was finished. ``failures``: what failed. ``emptied``: when the queue was last found empty, in monotonic seconds.
+    A redelivered event may have killed its previous consumer. Two flags rule that out: ``after_outage`` is set from a
+    broker outage until the first new event, and ``outlasts`` if events run longer than the broker allows.
     """
 
-    def __init__(self, declaration: QueueDeclaration) -> None:
+    def __init__(self, declaration: QueueDeclaration, order: KeyOrder | None = None) -> None:
         self.declaration = declaration
         self.name = declaration.name
-        self.waiting: deque[InFlightEvent] = deque()
-        self.alone: deque[list[InFlightEvent]] = deque()
-        self.awaits_suspect = False
-        self.executors = 0
+        self.waiting: deque[InFlightEvent] = deque()  # not yet sent to an executor, in the order of their start
+        self.alone: deque[list[InFlightEvent]] = deque()  # groups of suspects; each group runs in isolation
+        self.awaits_suspect = False  # a suspect is about to be added to ``alone``
+        self.executors = 0  # 0 while none can start
         self.feed: Callable[[], None] = lambda: None
-        self.run_alone: Callable[[InFlightEvent], None]
-        self.cannot_start = ""
-        self.prefetch: int | None = None
-        self.order: KeyOrder | None = None
-        self.throttling: RateLimits | None = None
+        self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
+        self.cannot_start = ""  # why no executor can start, as last logged
+        self.prefetch: int | None = None  # None while unsubscribed
+        self.order = order  # only with ``order_by``
+        self.throttling = None if declaration.throttle is None else RateLimits(declaration.throttle)
         self.mean: float | None = None  # seconds an event takes
-        self.stall = prefetch.HELD_SECONDS  # seconds without progress after which other consumers may have what waits
+        self.stall = prefetch.HELD_SECONDS  # seconds without progress before waiting events go to other consumers
         self.after_outage = False
         self.outlasts = False
-        self.arrived = False
+        self.arrived = False  # an event has arrived since the watchdog's last check
         self.tally = prefetch.Tally(time.monotonic())
         self.failures = Failures()
-        self.emptied: float | None = None
+        self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
         self._waiting_since = 0.0
-        self._urgent = 0  # how many events wait up to the last urgent one
-        self._in_a_row = 0  # urgent ones that end there, or that have started since another one did
+        self._urgent = 0  # the length of ``waiting`` up to and including its last urgent event
+        self._in_a_row = 0  # consecutive urgent events up to there, including those that have started
         self._suspects_until = float("-inf")
         self._suspected: dict[str, None] = {}  # ids, the oldest first
 
+    def attach(self, feed: Callable[[], None], run_alone: Callable[[InFlightEvent], None] | None = None) -> None:
+        """Sets who runs the queue's events, which changes at a reload. ``feed`` starts waiting events. ``run_alone``
+        receives suspects; without it they run like any other event."""
+        self.feed, self.run_alone = feed, run_alone or self._run_normally
+
+    def _run_normally(self, suspect: InFlightEvent) -> None:
+        self.forget_suspect(suspect)
+        self.add(suspect)
+        self.feed()
+
     @property
     def is_batch(self) -> bool:
-        """Its worker takes lists of events."""
         return self.declaration.kind == WorkerKind.BATCH
 
     def order_of(self, event: InFlightEvent) -> KeyOrder | None:
-        """The order in which the event has a place. None for an event without a key."""
+        """Returns the queue's ``KeyOrder``, or None if the queue is unordered or the event has no key."""
         return self.order if h.KEY in event.delivery.message.headers else None
 
     def is_exclusive(self, event: InFlightEvent) -> bool:
-        """Whether ``order_by`` or ``limit`` forbids that another consumer starts events of its key while it runs."""
+        """Returns whether ``order_by`` or ``limit`` forbids other consumers to run the event's key while it runs."""
         limited = self.throttling is not None and bool(self.throttling.throttle.at_once)
         return limited or self.order_of(event) is not None
 
     # The events that wait
 
     def add(self, event: InFlightEvent) -> None:
-        """One more event waits."""
+        """Adds the event to the waiting ones: at the end, unless it is urgent."""
         if not self.waiting:
             self._waiting_since = time.monotonic()
         headers = event.delivery.message.headers
@@ -101,7 +98,7 @@ class QueueState:
             self.waiting.append(event)
 
     def _add_urgent(self, event: InFlightEvent) -> None:
-        """It starts after the urgent ones that wait, and before others, unless it is their turn."""
+        """Inserts the event after the last urgent one. Every ``IN_A_ROW`` events, an ordinary one goes first."""
         if self._in_a_row >= IN_A_ROW and self._urgent < len(self.waiting):
             self._urgent += 1
             self._in_a_row = 0
@@ -110,13 +107,13 @@ class QueueState:
         self._in_a_row += 1
 
     def _find_urgent(self) -> None:
-        """Events have left from among those that wait, or have come back."""
+        """Recomputes the position of the last urgent event, after ``waiting`` has changed."""
         places = (place for place, event in enumerate(self.waiting, 1) if h.urgent(event.delivery.message.headers))
         self._urgent = max(places, default=0)
 
     def add_unique(self, event: InFlightEvent) -> InFlightEvent | None:
-        """``add`` for a queue with ``unique_by``. If this makes an event superfluous, returns that, which does not
-        wait any more. The other one has the place of the first, or an earlier one if it is urgent."""
+        """Adds an event of a queue with ``unique_by``. If a duplicate is waiting, keeps the newer of the two and
+        returns the other. The kept event takes the waiting one's position, or an earlier one if it is urgent."""
         event.unique = unique_key(event.delivery.message)
         same = (place for place, other in enumerate(self.waiting) if other.unique == event.unique)
         place = None if event.unique is None else next(same, None)
@@ -124,7 +121,7 @@ class QueueState:
             self.add(event)
             return None
         other = self.waiting[place]
-        if event.delivery.message.published < other.delivery.message.published:  # it was retried
+        if event.delivery.message.published < other.delivery.message.published:  # a retry of an older one
             return event
         if h.urgent(event.delivery.message.headers) and not h.urgent(other.delivery.message.headers):
             self.remove(other)
@@ -134,14 +131,14 @@ class QueueState:
         return other
 
     def put_back(self, events: list[InFlightEvent]) -> None:
-        """These events wait again, before all others, in their order."""
+        """Puts the events back at the front of the waiting ones, in their order."""
         if not self.waiting:
             self._waiting_since = time.monotonic()
         self.waiting.extendleft(reversed(events))
         self._find_urgent()
 
     def take(self, most: int) -> list[InFlightEvent]:
-        """Removes and returns the oldest events that wait: at most ``most``."""
+        """Removes and returns the first ``most`` waiting events."""
         waiting = self.waiting
         self._urgent -= min(most, len(waiting))
         if self._urgent < 0:  # the last one that is taken is not urgent
@@ -155,9 +152,9 @@ class QueueState:
         return taken
 
     def next(self, most: int, with_executors: WithExecutors) -> tuple[list[InFlightEvent], float | None]:
-        """Removes and returns what an executor gets that has room for ``most`` events: of a queue with limits only
-        one, and for a batch worker a batch. If nothing may start yet, also returns after how many seconds that may
-        change, unless other events have to end first."""
+        """Removes and returns the next events for an executor with room for ``most``: only one if the queue has
+        limits, and a batch for a batch worker. If none may start yet, the second value is the seconds until it is
+        worth trying again, or None if running events must finish first."""
         if self.throttling is not None:
             running, unstarted = with_executors(self)
             # Suspects count as running, so that there will be room for them.
@@ -189,7 +186,7 @@ class QueueState:
         return gone if self.order is None else self.order.withdraw(gone, which)
 
     def remove(self, event: InFlightEvent) -> None:
-        """The event will not run, wherever it waits."""
+        """Removes the event from wherever it waits."""
         if self.order is not None:
             self.order.remove(event)
         if event in self.waiting:
@@ -199,7 +196,7 @@ class QueueState:
         self.alone = deque(rest for group in self.alone if (rest := [each for each in group if each is not event]))
 
     def clear(self) -> None:
-        """The broker has taken back everything that waits."""
+        """Forgets all waiting events."""
         self.waiting.clear()
         self._urgent = 0
         self.alone.clear()
@@ -207,39 +204,38 @@ class QueueState:
             self.order.clear()
 
     def excess(self, most: int) -> list[InFlightEvent]:
-        """Removes and returns the newest events that wait beyond ``most``. A queue whose events have keys keeps them:
-        no other consumer may have these keys, or all later events of a key would have to go too."""
+        """Removes and returns the waiting events beyond the first ``most``. A queue with keys returns none: no other
+        consumer may run these keys, or all later events of a key would have to be returned too."""
         if self.order is not None or self.throttling is not None or len(self.waiting) <= most:
             return []
         gone = [self.waiting.pop() for _ in range(len(self.waiting) - most)][::-1]
         self._urgent = min(self._urgent, most)
         return gone
 
-    # Suspects. They are remembered by their ids, so they stay suspects if they go back to the broker and come again.
+    # Suspects are remembered by id, so they stay suspects when they are redelivered.
 
     def suspect(self, event: InFlightEvent) -> None:
-        """The event must run alone."""
+        """Remembers that the event must run in isolation."""
         self._suspected[event.delivery.message.id] = None
-        if len(self._suspected) > MOST_SUSPECTED:
+        if len(self._suspected) > MAX_SUSPECTED:
             del self._suspected[next(iter(self._suspected))]
 
     def is_suspected(self, event: InFlightEvent) -> bool:
-        """Whether the event must run alone, and has not begun to."""
         return event.delivery.message.id in self._suspected
 
     def forget_suspect(self, event: InFlightEvent) -> None:
-        """The event begins to run alone, or a header marks it from now on."""
+        """Forgets a suspect, when it starts in isolation or gets a header that marks it."""
         self._suspected.pop(event.delivery.message.id, None)
 
-    # How many events to take
+    # Prefetch
 
     def measured(self, seconds: float, events: int) -> None:
-        """``events`` took ``seconds`` together."""
+        """Updates the timing statistics with a number of ``events`` that took ``seconds`` in total."""
         self.mean = prefetch.smooth(self.mean, seconds, events)
         self.tally.add(time.monotonic(), seconds, events)
 
     def room(self, load: int) -> int:
-        """How many events to hand to an executor that has ``load`` of this queue."""
+        """Returns how many more events to send to an executor that already holds ``load`` events of this queue."""
         slots = self.declaration.concurrency
         if self.is_batch:
             size = self.declaration.batch_size
@@ -253,27 +249,25 @@ class QueueState:
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 
     def suspects_arrived(self) -> None:
-        """Suspects are in the queue. For a while we hold few events, so that a stop can give all of them back in
-        time."""
+        """Lowers the prefetch for a while, so that a shutdown can return all suspects to the broker in time."""
         self._suspects_until = time.monotonic() + SUSPECT_SECONDS
 
     @property
     def has_suspects(self) -> bool:
-        """Suspects were here a moment ago."""
+        """Whether suspects have arrived recently."""
         return time.monotonic() < self._suspects_until
 
     @property
     def urgent_beyond(self) -> int:
-        """How many urgent events to take beyond these: as many as can run, if they would overtake events that wait
-        here."""
+        """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally."""
         slots = self.executors * (self.declaration.batch_size if self.is_batch else self.declaration.concurrency)
         return slots if (self.prefetch or 0) > slots else 0
 
     def wanted(self) -> int:
-        """How many events to ask the broker for."""
+        """Returns the prefetch to request from the broker."""
         declared, executors = self.declaration, self.executors
-        # An event that is retried in its place counts as held, and must not keep other keys from coming.
-        retrying = 0 if self.order is None else min(len(self.order.retrying), MOST_RETRYING)
+        # An ordered event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
+        retrying = 0 if self.order is None else min(len(self.order.retrying), MAX_RETRYING)
         if declared.prefetch is not None:
             wanted = declared.prefetch + retrying
         elif self.throttling is not None:
@@ -285,4 +279,4 @@ class QueueState:
             wanted = declared.concurrency * executors + prefetch.ahead(self.mean) + retrying
         else:
             wanted = prefetch.held(self.mean, declared.concurrency * executors)
-        return min(wanted, MOST_BESIDE_SUSPECTS) if self.has_suspects else wanted
+        return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.has_suspects else wanted

@@ -1,11 +1,10 @@
-"""Publishes periodic events, once each, however many consumers there are.
+"""Publishes each periodic event once, however many consumers there are.
 
-Beside each scheduled queue is a stream, in which the consumers agree on who publishes: see ``shared_log``. Before a
-consumer publishes, it appends a *claim*, and the first claim for a time is valid. When the events are published, the
-consumer appends that too. If it does not, it has died, and another one claims the same events again. They have the
-same ids.
+Each scheduled queue has a stream in which the consumers agree on the publisher: see ``shared_log``. A consumer first
+appends a *claim*, and the first claim for a due time wins. The winner publishes the events and appends "done". If it
+dies before that, another consumer takes over the claim and publishes the events with the same ids.
 
-The consumer whose claim was valid last time is the first to claim. The others look a second later.
+The previous winner claims first. The other consumers check a second later.
 """
 
 import asyncio
@@ -31,20 +30,15 @@ from .shared_log import SharedLog
 log = logging.getLogger("postroom")
 
 SUFFIX: Final = ".schedule.stream"
-STANDBY: Final = 1.0
-"""Seconds that other consumers leave to the one that published last."""
-PUBLISHED_WITHIN: Final = 5.0
-"""Seconds from a claim until its events must be published."""
-ABANDONED: Final = 15.0
-"""Seconds after which a claim without published events is taken over."""
-STOPPING: Final = 2.0
-"""Seconds that a claim gets when the consumer stops."""
-LONGEST_SLEEP: Final = 30.0
-"""Seconds; then the clock is read again, because somebody may have set it."""
+STANDBY: Final = 1.0  # seconds of head start for the consumer that published last
+PUBLISH_TIMEOUT: Final = 5.0  # seconds from a claim until its events must be published
+TAKEOVER_AFTER: Final = 15.0  # seconds after which an unfinished claim is taken over
+SHUTDOWN_TIMEOUT: Final = 2.0  # seconds that a claim in progress gets at shutdown
+MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may have been set
 
 
 class Kind(enum.StrEnum):
-    """What an entry of the stream says."""
+    """The type of a ``Record``."""
 
     BEGIN = "begin"  # a new schedule begins after the time ``due``
     CLAIM = "claim"  # the author wants to publish the events of ``times``, which covers everything up to ``due``
@@ -71,23 +65,19 @@ class Claim(Struct):
 
 
 class Agreement:
-    """What the consumers have agreed on, from the records in their order. ``whole``: the first claims among them are
-    valid. Otherwise, until a claim is done, earlier ones may be missing that these have lost against."""
+    """The state of the claims, computed by replaying the stream's records. If ``whole`` is false, the replay starts
+    mid-stream: claims may have lost against earlier ones, so they are not trusted until a DONE record is seen."""
 
     def __init__(self, schedule: str, whole: bool) -> None:
-        self.covered: datetime | None = None
-        """The latest time that was claimed."""
-        self.open: dict[str, Claim] = {}
-        """By the id of the record."""
-        self.latest = ""
-        """The id of the latest valid claim."""
-        self.replaced = False
-        """Whether the newest record belongs to another schedule."""
+        self.covered: datetime | None = None  # the latest due time that was claimed
+        self.open: dict[str, Claim] = {}  # unfinished claims, by record id
+        self.latest = ""  # the id of the latest valid claim
+        self.replaced = False  # the newest record belongs to another schedule
         self._schedule = schedule
         self._whole = whole
 
     def add(self, id: str, record: Record) -> None:
-        """The next record."""
+        """Applies the next record of the stream."""
         replaced, self.replaced = self.replaced, record.schedule != self._schedule
         if self.replaced:
             return
@@ -115,7 +105,7 @@ class Agreement:
 
 
 class ScheduledQueue:
-    """One queue and its schedule."""
+    """Publishes the periodic events of one queue."""
 
     def __init__(self, broker: Broker, queue: str, schedule: Schedule) -> None:
         self._broker = broker
@@ -128,7 +118,7 @@ class ScheduledQueue:
         self._failed = ""  # why the broker could not be used, as last logged
 
     async def run(self) -> None:
-        """Publishes its events until it is cancelled."""
+        """Publishes events as they become due, until the task is cancelled. Starts over after an error."""
         while True:
             try:
                 await self._begin()
@@ -146,7 +136,7 @@ class ScheduledQueue:
             await asyncio.sleep(random.uniform(1, 5))
 
     async def _begin(self) -> None:
-        """Reads the latest records. A new schedule begins now, also one that returns after another."""
+        """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
         records = await self._log.open(await asyncio.to_thread(self._broker.newest, stream_of(self._queue)))
         done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
         self._agreement = Agreement(self._name, whole=not done)
@@ -155,18 +145,18 @@ class ScheduledQueue:
             await self._append(Record(Kind.BEGIN, self._name, _now()))
 
     async def _turn(self) -> None:
-        """Waits until something is to be done, and does it."""
+        """Sleeps until the next due time, then takes over abandoned claims and claims the events that are due."""
         agreement = self._agreement
         assert agreement.covered is not None
         standby = 0.0 if agreement.latest == self._own else STANDBY
         wait = (self._schedule.after(agreement.covered) - _now()).total_seconds() + standby * random.uniform(1, 1.5)
         if agreement.open:
-            wait = min(wait, ABANDONED / 2)
-        await asyncio.sleep(min(max(0.0, wait), LONGEST_SLEEP))
+            wait = min(wait, TAKEOVER_AFTER / 2)
+        await asyncio.sleep(min(max(0.0, wait), MAX_SLEEP))
         if standby or agreement.open:
             self._add(await self._log.read())
         for id, claim in list(agreement.open.items()):
-            if id in agreement.open and time.monotonic() - claim.seen > ABANDONED:
+            if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
                 await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
         now = _now() - timedelta(seconds=standby)
         if self._schedule.after(agreement.covered) <= now:
@@ -174,8 +164,8 @@ class ScheduledQueue:
             await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
 
     async def _claim(self, record: Record) -> None:
-        """Publishes the events of this claim if it is valid."""
-        until = time.monotonic() + PUBLISHED_WITHIN
+        """Appends the claim, and publishes its events if it wins."""
+        until = time.monotonic() + PUBLISH_TIMEOUT
         id = await self._append(record)
         claim = self._agreement.open.get(id)
         if claim is None:
@@ -190,7 +180,7 @@ class ScheduledQueue:
         await self._append(Record(Kind.DONE, self._name, claim.due, of=id))
 
     async def _append(self, record: Record) -> str:
-        """Returns the record's id."""
+        """Appends the record, applies all records up to it, and returns its id."""
         id, records = await self._log.append(record)
         self._add(records)
         return id
@@ -208,7 +198,7 @@ class Schedules:
         self._running: dict[tuple[str, Schedule], asyncio.Task[None]] = {}
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:
-        """These queues are served from now on, and no others."""
+        """Starts the schedules of these queues, and cancels all others."""
         wanted = {(queue.name, queue.schedule) for queue in queues if queue.schedule is not None}
         for key in self._running.keys() - wanted:
             self._running.pop(key).cancel()
@@ -217,31 +207,30 @@ class Schedules:
             self._running[name, schedule] = running
 
     async def stop(self) -> None:
-        """Publishes nothing more."""
+        """Cancels all schedules and waits for them."""
         running = list(self._running.values())
         self.serve([])
         await asyncio.gather(*running, return_exceptions=True)
 
 
 async def _finish(claim: Coroutine[Any, Any, None]) -> None:
-    """Awaits the claim. If the consumer stops meanwhile, it still gets a moment to publish, so that nobody takes it
-    over."""
+    """Awaits the claim. At shutdown the claim still gets a moment to finish, so that it need not be taken over."""
     claiming = asyncio.ensure_future(claim)
     try:
         await asyncio.shield(claiming)
     except asyncio.CancelledError:
-        await asyncio.wait([claiming], timeout=STOPPING)
+        await asyncio.wait([claiming], timeout=SHUTDOWN_TIMEOUT)
         claiming.cancel()
         raise
 
 
 def stream_of(queue: str) -> str:
-    """The stream beside a scheduled queue."""
+    """Returns the name of the stream that holds the queue's claims."""
     return f"{queue}{SUFFIX}"
 
 
 def event_id(queue: str, due: datetime) -> str:
-    """The id of the queue's event for this time: ``report@2027-03-01T07:00:00Z``."""
+    """Returns the id of the queue's event for this due time, such as ``report@2027-03-01T07:00:00Z``."""
     return f"{queue}@{due.isoformat().removesuffix('+00:00')}Z"
 
 

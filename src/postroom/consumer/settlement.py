@@ -1,7 +1,6 @@
-"""What becomes of events: acknowledged, retried, buried, or given back.
+"""Settles events: acknowledges, retries or buries them, or returns them to the broker.
 
-If the broker has taken back an event's delivery, the event cannot be settled yet. Its verdict is kept until it
-arrives again.
+An event whose delivery became invalid cannot be settled yet. Its verdict is kept until it is redelivered.
 """
 
 import asyncio
@@ -20,7 +19,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply, of_error
 
-from .in_flight import Cancelled, InFlight, InFlightEvent, State
+from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder
 from .log import Log, duration, name
 from .queue_state import QueueState
@@ -28,36 +27,47 @@ from .queue_state import QueueState
 log = logging.getLogger("postroom")
 
 _HOST: Final = socket.gethostname()
-STUCK: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
-HOOKS: Final = 10.0  # seconds that a burial waits for the functions of ``on_buried``
+GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
+HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the ``on_buried`` hooks
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
 
+OnBuried = Callable[[Delivery, Headers], Coroutine[Any, Any, None]]
+"""Runs the ``on_buried`` hooks for an event, given the headers of its dead letter."""
+
+
+def current_moment() -> Moment:
+    return Moment(time.time(), _HOST, random.random())
+
 
 class Settlement:
-    """Carries out verdicts through the broker's ``session``. Retries and burials take a while, because the copy must
-    be safe before the original is acknowledged. ``finish`` waits for them.
+    """Carries out verdicts through the broker's ``session``. Retries and burials run as background tasks, because the
+    copy must be stored before the original is acknowledged. Tests pass a ``moment`` with their own clock."""
 
-    ``moment``: returns the time, host and random number for a verdict. ``on_buried``: calls the application's
-    functions for an event that is buried, if it has any. It gets the headers of the dead letter.
-    """
-
-    def __init__(self, session: Session, in_flight: InFlight, queues: Mapping[str, QueueState], log: Log) -> None:
+    def __init__(
+        self,
+        session: Session,
+        in_flight: InFlight,
+        queues: Mapping[str, QueueState],
+        log: Log,
+        on_buried: OnBuried | None = None,
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
         self._session = session
         self._in_flight = in_flight
         self._queues = queues
         self._log = log
-        self.moment: Callable[[], Moment] = lambda: Moment(time.time(), _HOST, random.random())
-        self.on_buried: Callable[[Delivery, Headers], Coroutine[Any, Any, None]] | None = None
+        self.moment = moment
+        self.on_buried = on_buried
         self._under_way: set[asyncio.Task[object]] = set()
-        self._with_hooks: set[asyncio.Task[Any]] = set()  # those that call ``on_buried``, or wait for that
+        self._with_hooks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
 
     # Events that an executor had
 
     def settle(self, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
-        """These events of one queue have this outcome."""
+        """Settles events of one queue according to the outcome that their executor reported."""
         if not (events := self._without_void(events)):
             return
         if isinstance(outcome, Failed):
@@ -71,7 +81,7 @@ class Settlement:
                 self._carry_out(event, Ack(), Reply({}, outcome.reply))
 
     def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
-        """Workers have consumed these events of one queue. ``seconds``: how long each took; None: not known."""
+        """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
         if events := self._without_void(events):
             self._note_success(events, seconds)
             self._acknowledge(events)
@@ -85,7 +95,7 @@ class Settlement:
         return [event for event in events if not event.void]
 
     def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
-        """These events of one queue leave it."""
+        """Acknowledges events of one queue, and lets the next events of their keys run."""
         held = [event.delivery for event in events if event.held]
         if held:
             self._session.ack(held)
@@ -100,9 +110,8 @@ class Settlement:
                     order.left(event)
 
     def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
-        """These have no outcome. They wait for another executor, or go back to the broker if no executor here serves
-        their queue any more. ``alone``: they run with no other event beside them. Returns the queues in which they
-        wait."""
+        """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
+        unsubscribed. With ``alone``, they will run in isolation. Returns the queues to feed."""
         held: dict[str, list[InFlightEvent]] = {}
         for event in events:
             if event.cancelled is not None:
@@ -110,7 +119,7 @@ class Settlement:
             elif event.held:
                 held.setdefault(event.delivery.queue, []).append(event)
             else:
-                self._in_flight.forget(event)  # the broker hands it out again
+                self._in_flight.forget(event)  # the broker will redeliver it
         fed = []
         for queue_name, its in held.items():
             queue = self._queues[queue_name]
@@ -120,8 +129,8 @@ class Settlement:
                 self.give_back(its)
                 continue
             for event in its:
-                event.state = State.WAITING
-            if alone:  # with nothing beside them, before all others
+                event.state = InFlightState.WAITING
+            if alone:  # in isolation, before all others
                 queue.alone.appendleft(its)
             else:
                 queue.put_back(its)
@@ -131,7 +140,7 @@ class Settlement:
     # Verdicts
 
     def cancelled(self, event: InFlightEvent, cancelled: Cancelled, when: str = "", traceback: str = "") -> None:
-        """Somebody has cancelled the event. ``when`` completes the sentence "it was cancelled"."""
+        """Drops or buries a cancelled event. ``when`` completes the sentence "it was cancelled"."""
         reason = f"it was cancelled{when}"
         headers = event.delivery.message.headers
         verdict = policy.buried(headers, reason, traceback, self.moment()) if cancelled.bury else Ack()
@@ -160,7 +169,7 @@ class Settlement:
         elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
             self._log.retry_requested(delivery, failed.after, failed.error, failed.seconds)
         else:
-            its_own = failed.kind is FailureKind.BURY  # the worker has decided that, so it works
+            its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
             self._log.verdict(delivery, verdict, failed.seconds, "" if its_own else failed.traceback)
             if isinstance(verdict, Ack):
                 self._log.request_failed(delivery, failed.error, failed.traceback)
@@ -169,7 +178,7 @@ class Settlement:
         self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
 
     def crashed(self, event: InFlightEvent, how: str) -> None:
-        """The event killed its executor. ``how`` completes the sentence "its executor …"."""
+        """Retries or buries an event that killed its executor. ``how`` completes the sentence "its executor …"."""
         if event.cancelled is not None:
             self.cancelled(event, event.cancelled, ", and its process was killed, because it did not end")
             return
@@ -179,7 +188,7 @@ class Settlement:
         )
 
     def too_large(self, event: InFlightEvent, most: int) -> None:
-        """The event is larger than its queue allows."""
+        """Buries an event that exceeds its queue's ``max_bytes``."""
         self._without_outcome(event, "TooLarge", policy.too_large(event.delivery.message, most, self.moment()))
 
     def _without_outcome(self, event: InFlightEvent, error: str, verdict: Verdict) -> None:
@@ -187,27 +196,26 @@ class Settlement:
         self._carry_out(event, verdict, policy.reply_to_burial(error, verdict))
 
     def replaced(self, event: InFlightEvent) -> None:
-        """Another event of the same key waits, and one run is enough for both."""
+        """Drops an event that ``unique_by`` has found to be a duplicate."""
         self._log.replaced(event.delivery)
         self._carry_out(event, Ack())
 
     def give_id(self, event: InFlightEvent) -> None:
-        """Replaces an event without an id by a copy that has one. The copy keeps it at every delivery."""
+        """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
         self._carry_out(event, Reschedule(event.delivery.message.headers, 0.0))
 
     def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
-        """Replaces a suspect by a copy that is marked, and whose returns are counted from zero."""
+        """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
         self._queues[event.delivery.queue].forget_suspect(event)
         self._carry_out(event, policy.suspected(event.delivery.message, delay))
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
-        """The event has not started. It comes back in ``delay`` seconds."""
+        """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
         headers = event.delivery.message.headers
         self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
-        """These were not started, and go back to their queues. A suspect goes back as a marked copy, so that it runs
-        alone in any consumer."""
+        """Returns unstarted events to the broker. A suspect is marked, so that any consumer isolates it."""
         plain = []
         for event in events:
             order = self._order_of(event)
@@ -225,8 +233,8 @@ class Settlement:
             self._session.give_back([event.delivery for event in plain])
 
     def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
-        """Does as the verdict says. If the event is a request, the reply is sent first."""
-        event.state, event.verdict = State.SETTLED, verdict
+        """Carries out the verdict. If the event is a request, sends the reply first."""
+        event.state, event.verdict = InFlightState.SETTLED, verdict
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
             self.start(self._answer(event, verdict, reply))
         else:
@@ -242,8 +250,7 @@ class Settlement:
         self.resume(event)
 
     def resume(self, event: InFlightEvent) -> None:
-        """Carries out the event's verdict: it is new, or the event has arrived again after the broker took it
-        back."""
+        """Carries out the event's stored verdict, or keeps it for the redelivery if the delivery is invalid."""
         verdict = event.verdict
         assert verdict is not None
         order = self._order_of(event)
@@ -252,7 +259,7 @@ class Settlement:
         elif isinstance(verdict, Ack):
             self._acknowledge([event])
         elif order is not None and isinstance(verdict, Reschedule):
-            # The next consumer must know its attempts, if the broker can note them. But it has 10 minutes of its own.
+            # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
             self.start(self._session.note(event.delivery, noted))
             order.retry(event, verdict.headers, verdict.delay)
@@ -260,8 +267,8 @@ class Settlement:
             self.start(self._replace(event, verdict))
 
     async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
-        """If the session raises, only this event suffers: it is buried without its headers. If that raises too, the
-        event returns to its queue after a pause."""
+        """Reschedules or buries the event. If that raises, buries it without its headers. If that raises too, returns
+        it to the broker after a delay. No other event is affected."""
         delivery = event.delivery
         try:
             replaced = await self._replaced(delivery, verdict)
@@ -273,8 +280,10 @@ class Settlement:
             try:
                 replaced = await self._replaced(delivery, verdict)
             except Exception:
-                log.exception("%s cannot be buried either: it returns to its queue in %g s", name(delivery), STUCK)
-                await asyncio.sleep(STUCK)
+                log.exception(
+                    "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
+                )
+                await asyncio.sleep(GIVE_BACK_DELAY)
                 if event.held and event.delivery is delivery:
                     self.give_back([event])
                 return
@@ -294,31 +303,31 @@ class Settlement:
         return await self._session.bury(delivery, verdict.headers)
 
     async def _call_hooks(self, call: Coroutine[Any, Any, None], delivery: Delivery) -> None:
-        """Returns when the functions have run, or after 10 s. Then they still run, but the burial goes on."""
+        """Waits for the hooks, for at most 10 s. After that the burial proceeds while they keep running."""
         hooks, burial = self.start(call), asyncio.current_task()
         assert burial is not None
         self._with_hooks |= {hooks, burial}
         hooks.add_done_callback(self._with_hooks.discard)
-        done, _ = await asyncio.wait({hooks}, timeout=HOOKS)
+        done, _ = await asyncio.wait({hooks}, timeout=HOOKS_TIMEOUT)
         self._with_hooks.discard(burial)
         if not done:
-            log.warning("%s is buried before on_buried is done, which takes over %g s", name(delivery), HOOKS)
+            log.warning("%s is buried before on_buried is done, which takes over %g s", name(delivery), HOOKS_TIMEOUT)
 
     def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
-        event.state, event.verdict = State.SETTLED, verdict
+        event.state, event.verdict = InFlightState.SETTLED, verdict
         self._in_flight.remember(event)
 
-    # What takes a while
+    # Background tasks
 
     async def note_alone(self, event: InFlightEvent) -> None:
-        """Has the broker note, if it can, that a suspect is about to run alone. Only then can it be blamed for the
-        end of this consumer."""
+        """Records at the broker, if it supports that, that a suspect is about to run in isolation. Only then can the
+        suspect be blamed if this consumer dies."""
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
 
     def after_these(self, act: Callable[[], None]) -> None:
-        """Calls ``act`` when everything that is under way now is done, apart from the functions of ``on_buried``."""
+        """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
         under_way = self._under_way - self._with_hooks
         if not under_way:
             act()
@@ -331,7 +340,7 @@ class Settlement:
         self.start(wait())
 
     async def finish(self, seconds: float) -> None:
-        """Waits for what is under way, for at most ``seconds``. The events that remain come back by themselves."""
+        """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
         if self._under_way:
             await asyncio.wait(self._under_way, timeout=seconds)
 
@@ -352,7 +361,7 @@ class Settlement:
         return self._queues[event.delivery.queue].order_of(event)
 
     def limits(self, event: InFlightEvent) -> Limits:
-        """What the event's queue allows."""
+        """Returns the retry limits that apply to the event."""
         declared = self._queues[event.delivery.queue].declaration
         in_place = self._order_of(event) is not None
         return Limits(declared.max_attempts, declared.backoff, declared.max_crashes, in_place)

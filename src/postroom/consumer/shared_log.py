@@ -1,7 +1,7 @@
-"""A log by which the consumers agree on who does something that must happen once.
+"""A shared log with which consumers elect one of them for a task that must happen once.
 
-A consumer that wants to do it appends a record that says so, and reads the log up to that record. All consumers read
-the same records in the same order. So all know which one was the first, and only its author goes on.
+Each candidate appends a record and reads the log up to that record. All consumers read the same records in the same
+order, so they agree on which was first. Only the author of that record performs the task.
 """
 
 import asyncio
@@ -18,17 +18,14 @@ from postroom.wire.message import Message, new_id
 
 T = TypeVar("T")
 
-READ_BACK: Final = 200
-"""Entries of the stream that are read at first."""
-WITHIN: Final = 10.0
-"""Seconds for an append, and for reading up to it."""
-ARRIVING: Final = 0.2
-"""Seconds in which entries arrive that are in the stream already."""
+READ_BACK: Final = 200  # entries that ``open`` reads
+TIMEOUT: Final = 10.0  # seconds for an append, and for reading up to it
+READ_TIMEOUT: Final = 0.2  # seconds without a new entry, after which ``read`` assumes that it has reached the end
 
 
 class SharedLog(Generic[T]):
-    """The records in a stream of the broker, each with its id. ``record``: their type; other entries are left out.
-    All methods raise BrokerError, and ``append`` also PublishError."""
+    """Reads and appends records of the type ``record`` in a broker stream, and skips other entries. Records are
+    returned with their ids. Methods raise BrokerError, and ``append`` also PublishError."""
 
     def __init__(self, broker: Broker, stream: str, record: type[T]) -> None:
         self._broker = broker
@@ -37,30 +34,30 @@ class SharedLog(Generic[T]):
         self._reader: StreamReader | None = None
 
     async def open(self, newest: Entry) -> list[tuple[str, T]]:
-        """Returns the latest records. ``newest``: the stream's newest entry."""
+        """Opens the log and returns its latest records, up to the entry ``newest``."""
         start = max(0, newest.offset - READ_BACK)
         self._reader = await asyncio.to_thread(self._broker.reader, self._stream, start)
         return await self._read_to(newest.message.id)
 
     async def append(self, record: T) -> tuple[str, list[tuple[str, T]]]:
-        """Returns the record's id, and the records up to it that have not been read before, at least."""
+        """Appends the record. Returns its id and the unread records, at least up to this one."""
         message = Message(new_id(), msgspec.json.encode(record), {}, time.time())
-        await asyncio.to_thread(self._broker.publish, self._stream, [message], 0, WITHIN)
+        await asyncio.to_thread(self._broker.publish, self._stream, [message], 0, TIMEOUT)
         return message.id, await self._read_to(message.id)
 
     async def read(self) -> list[tuple[str, T]]:
-        """Returns what others have appended."""
+        """Returns the records that were appended since the last read."""
         assert self._reader is not None
         entries: list[Entry] = []
         try:
             while True:
-                async with asyncio.timeout(ARRIVING):
+                async with asyncio.timeout(READ_TIMEOUT):
                     entries += await self._reader.read()
         except TimeoutError:
             return self._records(entries)
 
     async def close(self) -> None:
-        """Reads no more. Logs an exception instead of raising it, because it must not hide why the log is closed."""
+        """Closes the reader. An exception is only logged, so that it cannot hide the error that led to the close."""
         reader, self._reader = self._reader, None
         if reader is not None:
             try:
@@ -72,7 +69,7 @@ class SharedLog(Generic[T]):
         assert self._reader is not None
         entries: list[Entry] = []
         try:
-            async with asyncio.timeout(WITHIN):
+            async with asyncio.timeout(TIMEOUT):
                 while not any(entry.message.id == id for entry in entries):
                     entries += await self._reader.read()
         except TimeoutError:
@@ -85,7 +82,7 @@ class SharedLog(Generic[T]):
 
 
 def read_record(entry: Entry, record: type[T]) -> T | None:
-    """None for the entry with which a stream begins, and for what another program has written."""
+    """Decodes the entry. Returns None for a stream's initial entry, and for entries from foreign programs."""
     try:
         return msgspec.json.decode(entry.message.body, type=record)
     except msgspec.DecodeError:

@@ -1,4 +1,4 @@
-"""How a consumer is doing: what it reports through the broker, and whether it is healthy."""
+"""The consumer's status reports and its health check."""
 
 import asyncio
 import socket
@@ -10,21 +10,21 @@ from msgspec import structs
 
 from postroom.executor.protocol import GetStacks
 from postroom.policy.checks import long_after
-from postroom.policy.report import MOST_RUNNING, Running, WorkerReport
+from postroom.policy.report import MAX_RUNNING, Running, WorkerReport
 
 from .executor_process import Busy, Executors
 from .queue_state import QueueState
 from .watchdog import Watchdog
 
-MOST_STACKS: Final = 5  # in a report; the longest events have one
-MOST_REASON: Final = 300  # characters of why a queue cannot start; the log has all
-STACK_AFTER: Final = 60.0  # seconds that an event has run, from which its stack is reported, if it may run for long
-EVERY: Final = 1.0  # seconds between looks whether a queue is empty
-STARTING: Final = 60.0  # seconds that an executor may take to start, before that is a problem
+MAX_STACKS: Final = 5  # in a report; the longest-running events get one
+MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
+STACK_AFTER: Final = 60.0  # seconds of run time after which an event's stack is reported at the latest
+CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
+START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
 
 
 class Status:
-    """``name``: the consumer's. ``project``: see ``queues.project``. ``stopping``: it takes no new events."""
+    """Reports the state of the consumer ``name``. For ``project``, see ``queues.project``."""
 
     def __init__(
         self,
@@ -44,10 +44,10 @@ class Status:
         self._able: dict[str, float] = {}  # when an executor was last seen to be ready, by the queue's name
 
     async def run(self) -> None:
-        """Notes, until cancelled, which queues are empty, and where workers are that run for long. A queue is
-        empty if we had few of its events twice in a row, although we would have taken more."""
+        """Periodically records which queues are empty, and requests the stacks of long-running workers. A queue
+        counts as empty if its prefetch was at most half used at two checks in a row."""
         while True:
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(CHECK_INTERVAL)
             now = time.monotonic()
             self._able |= {queue.name: now for queue in self._queues.values() if queue.executors}
             room = {queue.name for queue in self._queues.values() if self._has_room(queue)}
@@ -59,24 +59,22 @@ class Status:
                     executor.send(GetStacks())
 
     def healthy(self) -> bool:
-        """False if a restart could help. So it is true if there is nothing to consume, and if the broker is away."""
-        return self._watchdog.looks and not any(map(self._watchdog.deaf, self._queues))
+        """Returns False only if a restart could help. An idle consumer is healthy, even during a broker outage."""
+        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._queues))
 
     async def page(self) -> tuple[int, str]:
-        """What ``GET /healthz`` gets."""
+        """Returns the status code and body for ``GET /healthz``."""
         if self.healthy():
             return 200, "ok\n"
         return 503, "events wait for this consumer, and none has come for a minute\n"
 
     def reports(self) -> list[WorkerReport]:
-        """One for each queue."""
         now = time.monotonic()
         running = self._running()
         return [self._report(queue, now, running.get(queue.name, [])) for queue in self._queues.values()]
 
     def _running(self) -> dict[str, list[Running]]:
-        """The events of each queue that run, in any executor. That may be one with old code after a reload, or the
-        one for suspects."""
+        """Returns the running events by queue, including those in the quarantine and in executors with old code."""
         found: dict[str, list[Running]] = {}
         for executor in self._executors.all:
             for busy in executor.busy() if executor.ready else ():
@@ -91,7 +89,7 @@ class Status:
         return busy.seconds > min(STACK_AFTER, long_after(busy.queue.timeout, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
-        # A consumer to which nothing arrives has room too.
+        # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
         wanted = queue.prefetch
         if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
             return False
@@ -99,8 +97,8 @@ class Status:
 
     def _report(self, queue: QueueState, now: float, running: list[Running]) -> WorkerReport:
         tally, declared = queue.tally, queue.declaration
-        running = sorted(running, key=lambda its: -its.seconds)[:MOST_RUNNING]
-        running[MOST_STACKS:] = [structs.replace(its, stack="") for its in running[MOST_STACKS:]]
+        running = sorted(running, key=lambda its: -its.seconds)[:MAX_RUNNING]
+        running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
         slots = declared.concurrency * declared.processes
         if limited is not None and limited.at_once and limited.most is None:
@@ -126,18 +124,18 @@ class Status:
         )
 
     def _problem(self, queue: QueueState, now: float) -> str:
-        """Why the queue is not consumed. Empty while its executor may still be starting."""
+        """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
         if self.stopping:
             return ""
-        if self._watchdog.deaf(queue.name):
+        if self._watchdog.is_starved(queue.name):
             return "events wait for it, and none has come to it for a minute"
         if queue.executors:
             return ""
         *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
         if last:
-            return f"its executor does not start: {last[:MOST_REASON]}"
+            return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
         seconds = now - self._able.get(queue.name, queue.tally.began)
-        return f"its executor has not started for {seconds:.0f} s" if seconds > STARTING else ""
+        return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
 
     def _in_hand(self, queue: QueueState) -> int:
         return len(queue.waiting) + self._executors.load(queue.name)

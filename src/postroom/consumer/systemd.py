@@ -1,4 +1,4 @@
-"""Tells systemd how a consumer is doing."""
+"""Sends readiness and watchdog notifications to systemd."""
 
 import asyncio
 import contextlib
@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 
 class Systemd:
-    """Tells systemd how this process is doing, if systemd has started it with ``Type=notify``: see sd_notify(3). The
-    address is removed from the environment, so that no child can speak for this process."""
+    """Implements sd_notify(3) for a service with ``Type=notify``. Removes the socket's address from the environment,
+    so that child processes cannot send notifications."""
 
     def __init__(self) -> None:
         address = os.environ.pop("NOTIFY_SOCKET", "")
@@ -19,7 +19,7 @@ class Systemd:
         self._every = asked / 3 if watched else 0.0
 
     def notify(self, state: str) -> None:
-        """Sends ``READY=1``, ``STOPPING=1`` and the like. If that fails, systemd starts this process again."""
+        """Sends a state such as ``READY=1``. Errors are ignored: systemd then restarts this process."""
         if self._address:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as way:
                 way.setblocking(False)

@@ -1,6 +1,9 @@
-"""Time limits: the stacks at half of the limit, an exception in the worker at the limit, and a kill after the
-grace. An event that somebody cancels gets the exception at once, and its worker has the same grace. An ordered
-or limited event whose connection is lost is killed before another consumer may get its key."""
+"""Enforces time limits.
+
+At half of its limit, an event's stacks are logged. At the limit, or when the event is cancelled, an exception is
+raised in the worker. After the grace period the executor is killed. If the connection is lost, the executor of an
+ordered or limited event is killed before another consumer can get the event's key.
+"""
 
 import logging
 import math
@@ -12,7 +15,7 @@ from postroom.brokers.base import InHandLimit
 from postroom.executor.protocol import STACKS, QueueDeclaration
 
 from .executor_process import Busy, ExecutorProcess
-from .in_flight import InFlightEvent, State
+from .in_flight import InFlightEvent, InFlightState
 from .log import Log, name
 
 _log = logging.getLogger("postroom")
@@ -29,24 +32,23 @@ def compare_with_broker(queues: Iterable[QueueDeclaration], grace: float, limit:
             _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + grace, limit.advice)
 
 
-STANDSTILL: Final = 100  # looks in a row, in 10 s, without a start; then the executor is replaced
+MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
 
 
 class TimeLimits:
-    """``enforce`` is called ten times a second for each executor that has events. ``grace``: seconds from the soft
-    limit to the hard one."""
+    """Enforces the time limits in a pool. ``grace`` is the seconds from the soft limit to the hard one."""
 
     def __init__(self, grace: float, log: Log) -> None:
         self._grace = grace
         self._log = log
-        self._told: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
-        # For executors in which no event runs: their oldest event, and for how many looks that has been so.
+        self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
+        # By pid, for executors that run nothing: the oldest event, and for how many checks it has not started.
         self._oldest: dict[int, tuple[InFlightEvent, int]] = {}
-        self._over: dict[int, set[InFlightEvent]] = {}  # past their hard limit at the last look, by the executor
+        self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
 
     def enforce(self, executor: ExecutorProcess) -> None:
-        """Looks at the slots of one executor."""
-        self._told = {event for event in self._told if event.state is State.RUNNING}
+        """Checks the running events of one executor. The pool calls this ten times a second."""
+        self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
         if self._stop_disconnected(executor):
             return
         running = executor.busy()
@@ -58,8 +60,8 @@ class TimeLimits:
         neighbours = False
         for busy in running:
             limit = busy.queue.timeout
-            if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._told:
-                self._told.add(busy.event)
+            if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
+                self._warned.add(busy.event)
                 self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)
                 executor.signal(STACKS)
             if busy.late >= 0:
@@ -72,13 +74,13 @@ class TimeLimits:
         before = self._over.pop(executor.pid, set())
         if over:
             self._over[executor.pid] = {busy.event for busy in over}
-        believed = [busy for busy in over if busy.event in before]
-        if believed:
-            self._end(executor, believed, neighbours)
+        confirmed = [busy for busy in over if busy.event in before]
+        if confirmed:
+            self._end(executor, confirmed, neighbours)
 
     def _stop_disconnected(self, executor: ExecutorProcess) -> bool:
-        """Kills the executor if it has an event whose key is about to go to another consumer. As at the end of a
-        stop's grace, this is no failed attempt of any event."""
+        """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
+        it did. This does not count as a failed attempt for any event."""
         now = time.monotonic()
         event = next((event for event in executor.events.values() if event.stop_at <= now), None)
         if event is None:
@@ -96,13 +98,13 @@ class TimeLimits:
         return True
 
     def _stands_still(self, executor: ExecutorProcess, busy: bool) -> bool:
-        """Whether the executor has events and starts none of them. No time limit applies then. A signal may have
-        stopped the process, or a callback that a worker left behind blocks its event loop."""
+        """Returns whether the executor holds events but starts none, in which case no time limit applies. A signal
+        may have stopped the process, or a callback that a worker left behind may block its event loop."""
         oldest = next(iter(executor.events.values()), None)
         before, looks = self._oldest.pop(executor.pid, (None, 0))
         if not busy and oldest is not None:
             self._oldest[executor.pid] = (oldest, looks + 1 if oldest is before else 1)
-        return looks >= STANDSTILL and oldest is before and not busy
+        return looks >= MAX_IDLE_CHECKS and oldest is before and not busy
 
     def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
         """Kills the executor. If it also runs events that are within their limits, these get the grace first."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 
 class Timers(dict[str, asyncio.TimerHandle]):
-    """Those that run, by name: at most one of each."""
+    """The pending timers by name, at most one for each name."""
 
     def at(self, name: str, delay: float, act: Callable[[], None]) -> None:
         """Calls ``act`` in ``delay`` seconds. Of two timers with the same name, the one that is due first counts."""

@@ -1,4 +1,4 @@
-"""Notices when a queue holds events that should come to this consumer, and none does."""
+"""Detects a subscription that delivers nothing although the queue has events for this consumer."""
 
 import asyncio
 import logging
@@ -13,69 +13,69 @@ from .queue_state import QueueState
 
 log = logging.getLogger("postroom")
 
-EVERY: Final = 10.0  # seconds between looks at a queue from which nothing comes
-LOOKS: Final = 6  # looks in a row that found events waiting for us; then something is done
-OVERDUE: Final = 30.0  # seconds without a look, after which we cannot say whether events arrive
+CHECK_INTERVAL: Final = 10.0  # seconds
+MAX_CHECKS: Final = 6  # checks in a row that find undelivered events, before the watchdog acts
+OVERDUE: Final = 30.0  # seconds without a check, after which the watchdog itself counts as stuck
 
 
 class Watchdog:
-    """Asks the broker about each queue from which nothing has come since the last look.
+    """Asks the broker about each queue that has delivered nothing since the last check.
 
-    If events have waited for this consumer for a minute and none came, it subscribes again. After another minute it
-    calls ``give_up`` with the reason. It counts looks, not seconds, because a process that was suspended has missed
-    nothing.
+    If events have waited for a minute without a delivery, the watchdog subscribes again. After another minute it
+    calls ``give_up`` with the reason. It counts checks, not seconds, so that a suspended process raises no false
+    alarm.
     """
 
     def __init__(self, deliveries: Deliveries, give_up: Callable[[str], None]) -> None:
         self._session = deliveries.session
         self._queues = deliveries.queues
         self._give_up = give_up
-        self._looks: dict[str, int] = {}  # in a row that found events waiting
-        self._waiting: set[str] = set()  # queues in which events waited for us at the last look, and none had come
-        self._looked = time.monotonic()
+        self._checks: dict[str, int] = {}  # by queue: checks in a row that found undelivered events
+        self._waiting: set[str] = set()  # queues that had undelivered events at the last check
+        self._checked = time.monotonic()
 
     async def run(self) -> None:
-        """Looks until cancelled."""
+        """Checks all queues periodically, until the task is cancelled."""
         while True:
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(CHECK_INTERVAL)
             for queue in list(self._queues.values()):  # a reload may add to them meanwhile
-                await self._look(queue)
-                self._looked = time.monotonic()
+                await self._check(queue)
+                self._checked = time.monotonic()
 
     @property
-    def looks(self) -> bool:
-        """Whether it has looked recently."""
-        return time.monotonic() - self._looked < OVERDUE
+    def is_active(self) -> bool:
+        """Whether the watchdog has completed a check recently."""
+        return time.monotonic() - self._checked < OVERDUE
 
     def waits(self, queue: str) -> bool:
-        """At the last look events waited for this consumer, and none had come."""
+        """Returns whether the last check found events in the queue that were not being delivered."""
         return queue in self._waiting
 
-    def deaf(self, queue: str) -> bool:
-        """Events have waited for this consumer for a minute, and none came."""
-        return queue in self._waiting and self._looks[queue] >= LOOKS
+    def is_starved(self, queue: str) -> bool:
+        """Returns whether the queue's events have waited for a minute without a delivery to this consumer."""
+        return queue in self._waiting and self._checks[queue] >= MAX_CHECKS
 
-    async def _look(self, queue: QueueState) -> None:
+    async def _check(self, queue: QueueState) -> None:
         name = queue.name
         owed = await self._owed(queue)
-        looks = self._looks.get(name, 0)
+        checks = self._checks.get(name, 0)
         if queue.arrived or not owed:
             self._waiting.discard(name)
         if queue.arrived:
             queue.arrived = False
-            self._looks[name] = 0
+            self._checks[name] = 0
             return
         if not owed:
             # We shall know whether a new subscription has helped when events wait again.
-            self._looks[name] = LOOKS if looks >= LOOKS else 0
+            self._checks[name] = MAX_CHECKS if checks >= MAX_CHECKS else 0
             return
         self._waiting.add(name)
-        looks = self._looks[name] = looks + 1
-        if looks == LOOKS:
+        checks = self._checks[name] = checks + 1
+        if checks == MAX_CHECKS:
             text = "%s holds %d events and none has come here for a minute: subscribing again"
             log.warning(text, name, owed)
             self._session.resubscribe(name)
-        elif looks == 2 * LOOKS:
+        elif checks == 2 * MAX_CHECKS:
             self._give_up(
                 f"{name} holds {owed} events and none has come here for two minutes, even after a new"
                 " subscription: this consumer ends with status 1, for its supervisor to start another"

@@ -26,7 +26,7 @@ from msgspec import Struct
 from postroom.brokers.base import Broker, Entry
 from postroom.consumer.shared_log import SharedLog, read_record
 from postroom.errors import BrokerError
-from postroom.policy.checks import Bounds, Level, State
+from postroom.policy.checks import Bounds, CheckState, Level
 from postroom.runtime.runtime import settings
 from postroom.settings import DJANGO
 
@@ -111,7 +111,7 @@ def compare(
     queue."""
     incidents, news = {}, []
     for each in statuses:
-        if each.state is State.DEAD_LETTERS:
+        if each.state is CheckState.DEAD_LETTERS:
             key, count = f"{each.queue} dead", dead[each.queue]
             before = known.get(key, Incident(False, 0, 0.0))
             more = count > before.dead
@@ -125,7 +125,7 @@ def compare(
             if seen is not None and not seen.told:
                 news.append(each)
             incidents[key] = Incident(seen is not None, 0, now if seen is None else seen.since)
-        elif each.state is State.NO_FIGURES:  # so nothing is known to have changed
+        elif each.state is CheckState.NO_FIGURES:  # so nothing is known to have changed
             keys = f"{each.queue} dead", f"{each.queue} still"
             incidents |= {key: known[key] for key in keys if key in known}
     return incidents, news

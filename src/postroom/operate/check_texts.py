@@ -3,7 +3,7 @@
 from typing import Final
 
 from postroom.policy import checks
-from postroom.policy.checks import Bounds, Judgement, Level, Seen, State
+from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.policy.failures import always_failing
 from postroom.policy.report import Running, WorkerReport, backlog, stranger
 
@@ -21,49 +21,49 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
     running = checks.longest(reports)
     at_work = f"; {how_long(running)}" if running else ""
     match judgement.state:
-        case State.PAUSED:
+        case CheckState.PAUSED:
             return f"it is paused, {waiting} waiting", f"postroom resume {queue}"
-        case State.NO_CONSUMERS:
+        case CheckState.NO_CONSUMERS:
             return f"nobody consumes it, {waiting} waiting", f"postroom process_queue --queue {queue}"
-        case State.DEAD_LETTERS:
+        case CheckState.DEAD_LETTERS:
             return f"{counted(seen.dead, 'dead letter')}, {bounds.dead:,} allowed", f"postroom dead list {queue}"
-        case State.BACKLOG_BURST | State.BACKLOG_STEADY:
-            burst = judgement.state is State.BACKLOG_BURST
+        case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
+            burst = judgement.state is CheckState.BACKLOG_BURST
             limit = (bounds.burst if burst else bounds.steady)[judgement.level is Level.CRITICAL]
             when = "in a burst" if burst else f"not emptied for {bounds.steady_after:,.0f} s"
             more = f"postroom process_queue --queue {queue}"
             return f"{waiting} waiting need {seconds} to clear, above {limit:,.0f} s ({when})", more
-        case State.STUCK:
+        case CheckState.STUCK:
             return f"{waiting} waiting, and no progress for {seconds}{at_work}", f"postroom running {queue}"
-        case State.FAILING:
+        case CheckState.FAILING:
             failures = always_failing([report.failures for report in seen.reports])
             attempts = sum(failure.attempts for failure in failures)
             what = f"its worker fails with every event: the last {attempts} attempts failed"
             buried = seen.dead and seen.delayed == 0
             errors = f"postroom dead list {queue}" if buried else f"postroom peek {queue} --delayed"
             return f"{what}, the latest with {failures[0].error}", errors
-        case State.NEEDS_NEWER_CODE:
+        case CheckState.NEEDS_NEWER_CODE:
             return "events wait for newer code than its workers have", f"postroom peek {queue} --delayed"
-        case State.NOT_CONSUMING:
+        case CheckState.NOT_CONSUMING:
             sick = next(report for report in seen.reports if report.problem)
             return f"{sick.consumer} does not consume: {sick.problem}", f"postroom queues {queue}"
-        case State.OTHER_PROJECT:
+        case CheckState.OTHER_PROJECT:
             other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
             return shared_with(other), SHARED_NEXT
-        case State.NO_ANSWER:
+        case CheckState.NO_ANSWER:
             answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'consumer')} answered"
             others = "the others hang, or have lost the broker"
             return (
                 f"{waiting} waiting, and {answered} within {PATIENCE:g} s: {others}",
                 f"postroom check worker {queue}",
             )
-        case State.STARTING if not seen.consumers:
+        case CheckState.STARTING if not seen.consumers:
             return f"{waiting} waiting, and its executor is starting", ""
-        case State.STARTING:
+        case CheckState.STARTING:
             return f"{waiting} waiting, and none is finished yet, after {seconds}", ""
-        case State.STOPPING:
+        case CheckState.STOPPING:
             return "its consumer is stopping, and no other consumes it", f"postroom queues {queue}"
-        case State.LONG_RUNNING if running is not None:
+        case CheckState.LONG_RUNNING if running is not None:
             where = next(each.consumer for each in reports if running in each.running)
             return f"{how_long(running)}, in {where}", f"postroom running {queue}"
     clear = f", clear in {seconds}" if judgement.seconds else ""

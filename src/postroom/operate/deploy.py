@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import Struct, structs
 
 from postroom.errors import DeclarationError, SettingsError
-from postroom.policy.checks import State
+from postroom.policy.checks import CheckState
 from postroom.queues import registry
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import connect, settings
@@ -377,21 +377,21 @@ define service {{
 
 
 _PROBLEMS = {
-    State.STUCK: "events wait, and none is finished",
-    State.FAILING: "its worker fails with every event",
-    State.NEEDS_NEWER_CODE: "events wait for newer code than its workers have",
-    State.NO_CONSUMERS: "no process_queue runs for it",
-    State.NO_QUEUE: "it does not exist in the broker",
-    State.NOT_CONSUMING: "a consumer is connected, but does not process events",
-    State.OTHER_PROJECT: "another project consumes it too",
-    State.NO_ANSWER: "a consumer does not answer",
-    State.NO_FIGURES: "the broker has no numbers of it",
-    State.BACKLOG_BURST: "many events came at once, and will take too long",
-    State.BACKLOG_STEADY: "more events arrive than are finished",
-    State.LONG_RUNNING: "an event runs for too long",
-    State.DEAD_LETTERS: "there are dead letters",
-    State.PAUSED: "it is paused",
-    State.STOPPING: "its only consumer is stopping",
+    CheckState.STUCK: "events wait, and none is finished",
+    CheckState.FAILING: "its worker fails with every event",
+    CheckState.NEEDS_NEWER_CODE: "events wait for newer code than its workers have",
+    CheckState.NO_CONSUMERS: "no process_queue runs for it",
+    CheckState.NO_QUEUE: "it does not exist in the broker",
+    CheckState.NOT_CONSUMING: "a consumer is connected, but does not process events",
+    CheckState.OTHER_PROJECT: "another project consumes it too",
+    CheckState.NO_ANSWER: "a consumer does not answer",
+    CheckState.NO_FIGURES: "the broker has no numbers of it",
+    CheckState.BACKLOG_BURST: "many events came at once, and will take too long",
+    CheckState.BACKLOG_STEADY: "more events arrive than are finished",
+    CheckState.LONG_RUNNING: "an event runs for too long",
+    CheckState.DEAD_LETTERS: "there are dead letters",
+    CheckState.PAUSED: "it is paused",
+    CheckState.STOPPING: "its only consumer is stopping",
 }
 """What the alert for each ``postroom_problem`` says about the queue."""
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import BrokerError, PostroomError
-from postroom.policy.checks import Level, State, letters, unrelayed, working
+from postroom.policy.checks import CheckState, Level, letters, unrelayed, working
 from postroom.policy.report import stranger
 from postroom.queues import registry
 from postroom.queues.project import packages
@@ -218,14 +218,14 @@ def _state(state: ListedQueue, silenced: str) -> Iterator[Finding]:
         yield problem(about, state.error)
         return
     found = judged(state, (working, letters), declared_bounds(state.queue))
-    found = [each for each in found if each.level and not (silenced and each.state is State.NO_ANSWER)]
+    found = [each for each in found if each.level and not (silenced and each.state is CheckState.NO_ANSWER)]
     if state.queue not in registry.assignments():  # another program's consumers answer no questions
-        found = [each for each in found if each.state in (State.PAUSED, State.DEAD_LETTERS)]
+        found = [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]
     elif not found and (other := stranger(state.reports, packages())):
         yield warning(about, shared_with(other), SHARED_NEXT)
         return
     for each in found:
-        idle = each.state in (State.NO_CONSUMERS, State.NO_QUEUE) and not (figures and figures.ready)
+        idle = each.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not (figures and figures.ready)
         yield (problem if each.level is Level.CRITICAL and not idle else warning)(about, each.what, each.next)
     if found:
         return

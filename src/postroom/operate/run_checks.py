@@ -11,7 +11,7 @@ from msgspec import Struct
 from postroom.brokers.base import Broker, Figures, is_stream
 from postroom.errors import PostroomError
 from postroom.policy import checks
-from postroom.policy.checks import Bounds, Judgement, Level, Seen, State
+from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.queues import registry
 from postroom.relay.sources import sources
 
@@ -35,7 +35,7 @@ class Status(Struct, frozen=True):
     """The state of one queue, outbox or live server. ``next``: the command that shows more or solves the problem."""
 
     level: Level
-    state: State
+    state: CheckState
     queue: str
     what: str
     next: str = ""
@@ -60,7 +60,7 @@ class Outcome(Struct):
     @property
     def level(self) -> Level:
         """The worst."""
-        return max((status.level for status in self.statuses), key=checks.GRAVITY.index, default=Level.OK)
+        return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
 
 
 def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf) -> Outcome:
@@ -75,7 +75,7 @@ def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf)
     for state in with_flows(broker, listed).queues:
         bounds = bounds_of(state.queue)
         for status in judged(state, JUDGES[what], bounds):
-            if listed.silenced and status.state is State.NO_ANSWER:
+            if listed.silenced and status.state is CheckState.NO_ANSWER:
                 status = Status(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
             outcome.statuses.append(status)
         if state.figures is not None:
@@ -83,10 +83,12 @@ def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf)
     missing = {state.queue for state in listed.queues if state.figures is None}
     for queue, count in broker.without_queue().items():
         if queue not in missing and (not queues or queue in queues):
-            outcome.statuses.append(Status(Level.WARNING, State.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+            outcome.statuses.append(Status(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
     if not outcome.statuses:
         nothing = "none is declared and the broker has none"
-        outcome.statuses.append(Status(Level.UNKNOWN, State.CANNOT_CHECK, "no queues", nothing, "postroom queues"))
+        outcome.statuses.append(
+            Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+        )
     return outcome
 
 
@@ -102,11 +104,17 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
 def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Status]:
     """What these judges say about a queue. Those after the first one are left out if all is well."""
     if state.error is not None:
-        return [Status(Level.UNKNOWN, State.NO_FIGURES, state.queue, state.error, "postroom doctor")]
+        return [Status(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
         what = "it does not exist in the broker, so nobody consumes it"
         return [
-            Status(Level.CRITICAL, State.NO_QUEUE, state.queue, what, f"postroom process_queue --queue {state.queue}")
+            Status(
+                Level.CRITICAL,
+                CheckState.NO_QUEUE,
+                state.queue,
+                what,
+                f"postroom process_queue --queue {state.queue}",
+            )
         ]
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]
@@ -144,15 +152,17 @@ def problems(listed: Listing, bounds_of: BoundsOf) -> list[Status]:
     a queue, and one about its dead letters. If the application has workers, other queues are left out."""
     statuses = []
     if listed.silenced:
-        statuses.append(Status(Level.CRITICAL, State.NO_ANSWER, ALL_CONSUMERS, listed.silenced, "postroom doctor"))
+        statuses.append(
+            Status(Level.CRITICAL, CheckState.NO_ANSWER, ALL_CONSUMERS, listed.silenced, "postroom doctor")
+        )
     assigned = registry.assignments()
     for state in listed.queues:
         if is_stream(state.queue) or (assigned and state.queue not in assigned):
             continue
         found = judged(state, (checks.working, checks.waiting, checks.letters), bounds_of(state.queue))
         if listed.silenced:
-            found = [each for each in found if each.state is not State.NO_ANSWER]
-        letters = [each for each in found if each.state is State.DEAD_LETTERS]
+            found = [each for each in found if each.state is not CheckState.NO_ANSWER]
+        letters = [each for each in found if each.state is CheckState.DEAD_LETTERS]
         statuses += [*worst_first(each for each in found if each not in letters)[:1], *letters]
     return worst_first(status for status in statuses if status.level)
 
@@ -171,7 +181,7 @@ def all_of(queues: list[str]) -> str:
 
 def worst_first(statuses: Iterable[Status]) -> list[Status]:
     """Sorted by level, the worst first."""
-    return sorted(statuses, key=lambda status: -checks.GRAVITY.index(status.level))
+    return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
 
 
 def outbox(queues: list[str], late: tuple[float, float]) -> Outcome:
@@ -204,15 +214,15 @@ def live(places: list[tuple[str, int]]) -> Outcome:
             connected = int(json.loads(answer.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
             what = f"it does not answer as one ({error or type(error).__name__})"
-            outcome.statuses.append(Status(Level.CRITICAL, State.NO_LIVE_SERVER, about, what, "postroom live"))
+            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
             continue
         finally:
             connection.close()
         if answer.status == 503:
             what = "it has lost the broker, and tries to reconnect"
-            outcome.statuses.append(Status(Level.CRITICAL, State.NO_BROKER, about, what, "postroom doctor"))
+            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
         else:
-            outcome.statuses.append(Status(Level.OK, State.FINE, about, counted(connected, "client")))
+            outcome.statuses.append(Status(Level.OK, CheckState.FINE, about, counted(connected, "client")))
         outcome.measures.append(Measure(f"{host}:{port} clients", connected))
         clients += connected
     outcome.fine = counted(clients, "client")
@@ -222,14 +232,16 @@ def live(places: list[tuple[str, int]]) -> Outcome:
 def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Status]:
     about = f"outbox of {outbox.name}"
     if outbox.error:
-        level, state = (Level.WARNING, State.NO_TABLES) if outbox.make else (Level.CRITICAL, State.NO_DATABASE)
+        level, state = (
+            (Level.WARNING, CheckState.NO_TABLES) if outbox.make else (Level.CRITICAL, CheckState.NO_DATABASE)
+        )
         yield Status(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
         return
     waiting = [each for name, each in outbox.waiting.items() if not queues or name in queues]
     for each in waiting:
         waited = each.age
         judged = checks.outbox(waited, outbox.relays, late)
-        bound = late[judged.level is Level.CRITICAL and judged.state is State.OUTBOX_LATE]
+        bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
         what = f"{counted(each.depth)} in the {about}, the oldest for {waited:,.0f} s"
         if waited > bound:
             what += f", above {bound:,.0f} s"

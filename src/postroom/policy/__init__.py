@@ -1,1 +1,1 @@
-"""Decisions as pure functions: from numbers to numbers, with time and chance passed in."""
+"""Decisions as pure functions. They do no I/O, and the time and random numbers are passed in."""

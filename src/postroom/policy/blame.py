@@ -1,4 +1,4 @@
-"""Which event killed an executor."""
+"""Decides which event killed an executor."""
 
 from collections.abc import Hashable, Sequence
 from typing import TypeVar
@@ -7,14 +7,13 @@ E = TypeVar("E", bound=Hashable)
 
 
 def blame(running: Sequence[Sequence[E]], overdue: Sequence[E]) -> tuple[list[E], list[list[E]]]:
-    """Decides which of the events that ran killed their executor. Returns the guilty ones, and groups that run again,
-    each with nothing beside it. Only guilt is counted.
+    """Returns the events that are to blame for an executor's death, and the groups that must run again in isolation.
 
-    ``running``: the events of each busy slot, one or a batch. ``overdue``: the events over their hard time limit, if
-    the executor was killed for that. Then all others are innocent.
+    ``running`` has the event or batch of each busy slot. ``overdue`` are the events past their hard time limit, if
+    the executor was killed for that; then no other event is blamed.
 
-    An event that ran alone is guilty. If several ran, it may have been any of them. So each runs again alone, and a
-    batch in halves, until an event that runs alone kills its executor.
+    An event that ran alone is to blame. If several ran, each runs again alone, and a batch in halves, until a single
+    event kills its executor.
     """
     if overdue:
         over = set(overdue)
@@ -29,7 +28,7 @@ def blame(running: Sequence[Sequence[E]], overdue: Sequence[E]) -> tuple[list[E]
 
 
 def how_it_ended(status: int) -> str:
-    """How a process ended, as the end of a sentence. ``status`` is that of ``waitstatus_to_exitcode``."""
+    """Describes how a process ended, as in "exited with status 1". ``status`` is from ``waitstatus_to_exitcode``."""
     if status >= 0:
         return f"exited with status {status}"
     name = signal_name(-status)
@@ -37,7 +36,7 @@ def how_it_ended(status: int) -> str:
 
 
 def signal_name(number: int) -> str:
-    """``SIGKILL`` and the like. Some signals have only a number."""
+    """Returns a signal's name, such as ``SIGKILL``, or its number if it has no name."""
     import signal
 
     try:

@@ -1,4 +1,4 @@
-"""Tells a worker that always fails from a single bad event."""
+"""Distinguishes a worker that always fails from a single bad event."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -6,25 +6,24 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from .retry import LONGEST_FOR_CODE
+from .retry import MAX_NEWER_CODE_DELAY
 
 MANY: Final = 3
-"""Failures from which the worker is to blame: of different events, or of one if the worker has never succeeded."""
-FORGOTTEN: Final = 3600.0
+"""The number of failures that implicates the worker: of different events, or of one if it has never succeeded."""
+FORGET_AFTER: Final = 3600.0
 """Seconds after which a failure does not count any more. No retry waits for longer."""
-CODE_FOUND: Final = 2 * LONGEST_FOR_CODE
-"""Seconds after which an event that needed newer code has found it, because it has not come back."""
+CODE_FOUND: Final = 2 * MAX_NEWER_CODE_DELAY
+"""Seconds after which we assume that an event which needed newer code has been consumed elsewhere."""
 
 
 def places(traceback: str) -> tuple[str, ...]:
-    """The lines of code in a traceback. They are the same for each event that fails for the same reason, but the text
-    of the exception may differ."""
+    """Returns the file and line entries of a traceback. They identify a failure even if its message varies."""
     return tuple(line for line in traceback.splitlines() if 'File "' in line)
 
 
 class Failure(Struct, frozen=True):
-    """An event that failed. ``seconds``: how long ago it last did. ``attempts``: how many of its attempts failed.
-    ``error``: the type of the exception, without its text, which can contain personal data."""
+    """A failed event. ``seconds`` is the time since its last failure, and ``attempts`` counts its failed attempts.
+    ``error`` is the exception's type without its text, which may contain personal data."""
 
     event: str
     seconds: float
@@ -33,7 +32,7 @@ class Failure(Struct, frozen=True):
 
 
 class Failures:
-    """What has failed in one consumer since it last consumed an event of the queue. Times are of one clock."""
+    """Tracks a queue's failures in one consumer since its last success. All times must come from the same clock."""
 
     def __init__(self) -> None:
         self._consumed: float | None = None
@@ -41,23 +40,22 @@ class Failures:
         self._newer: float | None = None
 
     def consumed(self, now: float) -> None:
-        """An event was consumed."""
+        """Records a success, which clears the failures."""
         self._consumed = now
         self._latest.clear()
 
     def failed(self, now: float, event: str, error: str) -> None:
-        """An attempt has failed."""
+        """Records a failed attempt. Only the latest ``MANY`` events are kept."""
         _, attempts, _ = self._latest.pop(event, (now, 0, ""))
         self._latest[event] = now, attempts + 1, error
         if len(self._latest) > MANY:
             del self._latest[next(iter(self._latest))]
 
     def newer(self, now: float) -> None:
-        """An event needs newer code."""
+        """Records that an event needs newer code."""
         self._newer = now
 
     def report(self, now: float) -> "FailureReport":
-        """For the consumer's report."""
         failures = [
             Failure(event, now - at, attempts, error) for event, (at, attempts, error) in self._latest.items()
         ]
@@ -66,25 +64,23 @@ class Failures:
 
 
 class FailureReport(Struct, frozen=True):
-    """``consumed``: how many seconds ago the consumer last consumed an event; None: never. ``latest``: the events
-    that failed since then, ``MANY`` at most, the latest last. ``newer``: how many seconds ago an event last needed
-    newer code than this consumer has; None: never."""
+    """A consumer's recent failures in one queue."""
 
-    consumed: float | None = None
-    latest: list[Failure] = []
-    newer: float | None = None
+    consumed: float | None = None  # seconds since the last success; None if there was none
+    latest: list[Failure] = []  # at most ``MANY`` events that have failed since then, oldest first
+    newer: float | None = None  # seconds since an event last needed newer code; None if none did
 
 
 def needs_newer_code(reports: Sequence[FailureReport]) -> bool:
-    """Whether events wait for newer code. ``reports``: those of all consumers of the queue."""
+    """Returns whether any consumer of the queue has recently met an event that needs newer code."""
     return any(report.newer is not None and report.newer < CODE_FOUND for report in reports)
 
 
 def always_failing(reports: Sequence[FailureReport]) -> list[Failure]:
-    """The latest events that failed, the latest first, if the worker fails with every event. Empty if it does not, or
-    if that is not known yet. ``reports``: those of all consumers of the queue."""
+    """Returns the latest failures, newest first, if the reports of a queue's consumers show that its worker fails for
+    every event. Otherwise returns an empty list."""
     consumed = min((report.consumed for report in reports if report.consumed is not None), default=None)
-    since = FORGOTTEN if consumed is None else min(FORGOTTEN, consumed)
+    since = FORGET_AFTER if consumed is None else min(FORGET_AFTER, consumed)
     attempts: defaultdict[str, int] = defaultdict(int)
     latest: dict[str, Failure] = {}
     for failure in sorted((each for report in reports for each in report.latest), key=lambda each: each.seconds):

@@ -7,35 +7,35 @@ from msgspec import Struct
 
 HELD_SECONDS = 1.0
 AHEAD_SECONDS = 0.02
-MOST_HELD = 500
-MOST_AHEAD = 500
+MAX_HELD = 500
+MAX_AHEAD = 500
 HALF_LIFE = 15.0
 
 
 def held(mean: float | None, slots: int) -> int:
-    """How many unsettled events to hold for ``slots`` slots, where ``mean`` is the seconds one event takes.
+    """Returns the prefetch for this many slots, given an event's ``mean`` run time in seconds.
 
-    About one second's work: 1 to 500, and at least one for each slot. So slow jobs spread over all consumers, and
-    fast ones never wait for the broker. None: nothing is known yet, so they may be slow.
+    That is about one second of work, at most 500 events, and at least one for each slot. So slow events spread over
+    all consumers, and fast ones never wait for the broker. While ``mean`` is unknown, events are assumed to be slow.
     """
     if mean is None:
         return slots
     wanted = int(HELD_SECONDS * slots / max(mean, 1e-6))
-    return max(slots, min(MOST_HELD, wanted))
+    return max(slots, min(MAX_HELD, wanted))
 
 
 def ahead(mean: float | None) -> int:
-    """How many events an executor gets beyond its free slots: about 20 ms of work. So it never waits for the
-    consumer, and few events wait behind a slow one."""
+    """Returns how many events an executor gets beyond its slots: about 20 ms of work. So the executor never waits for
+    the consumer, and few events wait behind a slow one."""
     if mean is None:
         return 0
-    return min(MOST_AHEAD, int(AHEAD_SECONDS / max(mean, 1e-6)))
+    return min(MAX_AHEAD, int(AHEAD_SECONDS / max(mean, 1e-6)))
 
 
 def smooth(mean: float | None, seconds: float, events: int) -> float:
-    """The running mean of the time that an event takes, after ``events`` more took ``seconds`` together. It rises
-    fast and falls slowly: after one slow event we already hold fewer. An event is not slow if a busy machine has held
-    it up for a few milliseconds."""
+    """Returns the moving average of the run time, after ``events`` more took ``seconds`` in total. It rises fast and
+    falls slowly, so that one slow event already lowers the prefetch. A delay of a few milliseconds on a busy machine
+    does not count as slow."""
     latest = seconds / max(events, 1)
     if mean is None:
         return latest
@@ -45,8 +45,8 @@ def smooth(mean: float | None, seconds: float, events: int) -> float:
 
 
 class Tally(Struct):
-    """A queue's recent pace in one consumer: sums of which half is forgotten every 15 seconds. All times are of one
-    clock, in seconds."""
+    """A queue's recent throughput and run time in one consumer, as sums that decay with a half-life of 15 seconds.
+    All times are in seconds, and must come from the same clock."""
 
     began: float
     done: int = 0
@@ -56,7 +56,7 @@ class Tally(Struct):
     _seconds: float = 0.0
 
     def add(self, now: float, seconds: float, events: int) -> None:
-        """``events`` more were finished. Together they took ``seconds``."""
+        """Records a number of finished ``events`` that took ``seconds`` in total."""
         kept = self._kept(now)
         self._events = self._events * kept + events
         self._seconds = self._seconds * kept + seconds
@@ -65,7 +65,7 @@ class Tally(Struct):
         self.latest = now
 
     def rate(self, now: float) -> float:
-        """Recent events per second."""
+        """Returns the recent throughput in events per second."""
         window = HALF_LIFE / math.log(2) * (1 - math.pow(0.5, max(now - self.began, 1.0) / HALF_LIFE))
         return self._events * self._kept(now) / window
 

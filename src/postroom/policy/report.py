@@ -1,4 +1,4 @@
-"""What the consumers of a queue report, and how long the queue will take to empty."""
+"""The status reports of consumers, and the estimate of a queue's drain time."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -10,25 +10,23 @@ from postroom.wire.event import Progress
 
 from .failures import FailureReport
 
-MOST_RUNNING: Final = 100
+MAX_RUNNING: Final = 100
 
 
 class Running(Struct, frozen=True):
-    """An event that an executor is consuming. ``seconds``: for how long. ``limit``: its time limit, if it has one.
-    ``executor``: the process id. ``stack``: where its worker is, if it runs for long and does not hang in C.
-    ``progress``: None if its worker has not reported any. In a batch, all of this is about the first event."""
+    """A running event in a consumer's report. A batch is represented by its first event."""
 
     event: str
-    seconds: float
-    limit: float | None
-    executor: int
-    stack: str = ""
+    seconds: float  # its run time so far
+    limit: float | None  # its time limit
+    executor: int  # the process id
+    stack: str = ""  # only for a long-running worker that does not hang in C code
     progress: Progress | None = None
 
 
 class InHand(Struct, frozen=True):
-    """What a consumer says about an event that it has. ``running``: its worker has started. ``attempt``: 1 at first.
-    ``error``: what the last attempt failed with; empty if none has."""
+    """A consumer's answer about an event that it holds. ``running`` is true once the worker has started. ``attempt``
+    counts from 1. ``error`` is the error of the previous attempt, if any."""
 
     running: bool
     attempt: int
@@ -37,66 +35,53 @@ class InHand(Struct, frozen=True):
 
 
 class Limited(Struct, frozen=True):
-    """The limits of a queue, as one of its consumers sees them. ``at_once``: how many events may run at the same
-    time; 0: any number. ``interval``: seconds from one start to the next. ``put_off``: events that it has sent to
-    wait in the broker, because they may not start yet. ``most``: how many events the key has that has most, of those
-    that it knows. None: the limits are for all keys together."""
+    """The state of a queue's limits in one consumer."""
 
-    at_once: int
-    interval: float
-    put_off: int
-    most: int | None
+    at_once: int  # the concurrency limit; 0 for none
+    interval: float  # seconds from one start to the next
+    put_off: int  # events that the consumer has postponed because of the limits
+    most: int | None  # the largest known backlog of a single key; None if the limits are not by key
 
 
 class WorkerReport(Struct, frozen=True):
-    """What one consumer says about one of its queues. All times are in seconds. None: never, or not known yet.
-
-    ``up``: how long it has served the queue. ``slots``: how many events it runs at a time. ``mean``: how long an
-    event has taken recently. ``rate``: how many events a second it has finished recently. ``in_hand``: events that it
-    has taken and not finished. ``quiet``: how long ago it finished an event. ``emptied``: how long ago it found the
-    queue empty. ``problem``: why it cannot consume; empty if it can. ``running``: the events that its
-    executors are consuming, the longest first, ``MOST_RUNNING`` at most. ``stopping``: it takes no new events, and
-    ends when it has finished those that it has. ``executors``: how many can take events of this queue.
-    ``limited``: None if the queue has no limits. ``failures``: what has failed recently. ``project``: see
-    ``queues.project``; empty if unknown.
-    """
+    """One consumer's status for one queue. Times are in seconds. None means never, or not known yet."""
 
     consumer: str
     queue: str
-    up: float
-    slots: int
-    mean: float | None
-    rate: float
+    up: float  # how long it has served the queue
+    slots: int  # how many events it can run at once
+    mean: float | None  # the recent run time of an event
+    rate: float  # the recent events per second
     done: int
-    in_hand: int
-    quiet: float | None
-    emptied: float | None
-    problem: str = ""
-    running: list[Running] = []
-    stopping: bool = False
-    executors: int = 0
-    limited: Limited | None = None
+    in_hand: int  # events that it has received and not finished
+    quiet: float | None  # the time since it last finished an event
+    emptied: float | None  # the time since it last found the queue empty
+    problem: str = ""  # why it cannot consume
+    running: list[Running] = []  # longest first, at most ``MAX_RUNNING``
+    stopping: bool = False  # it is shutting down, and takes no new events
+    executors: int = 0  # how many can take events of this queue
+    limited: Limited | None = None  # None if the queue has no limits
     failures: FailureReport = FailureReport()
-    project: list[str] = []
+    project: list[str] = []  # see ``queues.project``; empty if unknown
 
 
 def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:
-    """Whether enough consumers have answered. ``expected``: how many of each queue, without those that are stopping.
-    If it is 0, one answer of any kind is enough."""
+    """Returns whether all expected consumers have answered. ``expected`` counts each queue's consumers, without the
+    stopping ones. Where it is 0, any one answer is enough."""
     staying = Counter(report.queue for report in reports if not report.stopping)
     heard = {report.queue for report in reports}
     return all(staying[queue] >= count if count else queue in heard for queue, count in expected.items())
 
 
 def stranger(reports: Sequence[WorkerReport], project: Collection[str]) -> WorkerReport | None:
-    """The report of a consumer that belongs to another project, if there is one."""
+    """Returns the report of a consumer that belongs to another project, if there is one."""
     others = (report for report in reports if report.project and project)
     return next((report for report in others if set(project).isdisjoint(report.project)), None)
 
 
 def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
-    """Seconds until all events that wait are done, if nothing new comes. ``ready``: those in the queue. None if that
-    is not known."""
+    """Estimates the seconds until the backlog is drained if no new events arrive, or returns None if that is unknown.
+    ``ready`` is the number of events in the broker's queue."""
     events = backlog(ready, reports)
     if events == 0:
         return 0.0
@@ -112,19 +97,18 @@ def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
 
 
 def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
-    """Events that wait: in the queue, with consumers that have not started them, and those that its limits have put
-    off."""
+    """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits."""
     return ready + put_off(reports) + sum(max(0, report.in_hand - report.slots) for report in reports)
 
 
 def put_off(reports: Sequence[WorkerReport]) -> int:
-    """Events that the queue's limits have put off."""
+    """Returns the number of events that the queue's limits have postponed."""
     return sum(report.limited.put_off for report in reports if report.limited)
 
 
 def pooled(reports: Sequence[WorkerReport]) -> tuple[float | None, int]:
-    """The mean time that an event takes, over all consumers, and how many slots they have. A consumer that has not
-    finished an event yet counts as fast as the others."""
+    """Returns an event's mean run time over all consumers, and their total number of slots. A consumer that has not
+    finished an event yet is assumed to be as fast as the others."""
     known = [report for report in reports if report.mean is not None]
     slots = sum(report.slots for report in reports)
     per_second = sum(report.slots / max(report.mean or 0.0, 1e-6) for report in known)

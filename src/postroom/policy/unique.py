@@ -1,4 +1,4 @@
-"""Queues with ``unique_by``: which events may stand in for one another."""
+"""Decides which events of a queue with ``unique_by`` are duplicates."""
 
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -7,12 +7,11 @@ UniqueKey = tuple[str, str, int]
 
 
 def unique_key(message: Message) -> UniqueKey | None:
-    """Of the events that wait and have the same unique key, only the one that was published last must run. None: this
-    one must run in any case.
+    """Returns the event's deduplication key. Of the waiting events with the same key, only the newest must run.
 
-    That is so for a request and for the step of a flow, which need a result of their own, for an event that cancels
-    another one or may expire, and for one without a key for ``unique_by``: it comes from another program, or from a
-    time when the queue had another option. An event of another version may not be readable here, so it replaces none.
+    Returns None for an event that must always run: a request or a parallel step, which needs its own result; an event
+    that cancels another or may expire; and one without a key, from a foreign program or from before ``unique_by`` was
+    set. The key includes the payload's version, because this consumer may be unable to read another version.
     """
     headers = message.headers
     by, key = h.text(headers, h.UNIQUE_BY), h.key(headers, h.LIMIT_KEY)

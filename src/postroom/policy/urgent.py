@@ -1,13 +1,12 @@
-"""Urgent events come first. But while others wait too, at least one event of five is one of them."""
+"""Urgent events come first, but ordinary events that are waiting get at least one start in five."""
 
 from typing import Final
 
-IN_A_ROW: Final = 4
-"""Urgent events, before it is the turn of another one."""
+IN_A_ROW: Final = 4  # urgent events before an ordinary one gets a turn
 
 
 def most_urgent(taken: int, most: int) -> int:
-    """How many of the next ``most`` events may be urgent if others wait too. ``taken``: how many events were taken
-    before."""
+    """Returns how many of the next ``most`` events may be urgent while ordinary ones wait. ``taken`` is the number of
+    events taken so far."""
     turns = IN_A_ROW + 1
     return most - ((taken + most) // turns - taken // turns)

@@ -1,4 +1,4 @@
-"""What becomes of an event after its outcome, and what the publisher of a request is told."""
+"""Decides whether a failed event is acknowledged, retried or buried, and which error a request's caller gets."""
 
 import math
 from enum import StrEnum
@@ -9,28 +9,28 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message
 from postroom.wire.reply import Reply, of_error
 
-from .retry import MOST_FOR_CODE, backoff, newer_code_delay
+from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
-LONGEST_IN_PLACE = 600.0
+IN_PLACE_TIMEOUT = 600.0
 """Seconds for which an event may be retried in its place, while others wait behind it."""
 
-MOST_TRACEBACK = 4096
+MAX_TRACEBACK_LENGTH = 4096
 """Characters of the traceback that a retried event has with it. A dead letter has more."""
 
 
 class Ack(Struct, frozen=True):
-    """The event leaves its queue."""
+    """The verdict to acknowledge the event, which removes it from its queue."""
 
 
 class Reschedule(Struct, frozen=True):
-    """A copy with these headers replaces the event, due in ``delay`` seconds."""
+    """The verdict to replace the event by a copy with these headers, due in ``delay`` seconds."""
 
     headers: Headers
     delay: float
 
 
 class Bury(Struct, frozen=True):
-    """The event becomes a dead letter with these headers."""
+    """The verdict to make the event a dead letter with these headers."""
 
     headers: Headers
 
@@ -39,8 +39,8 @@ Verdict = Ack | Reschedule | Bury
 
 
 class Limits(Struct, frozen=True):
-    """What a queue allows: see ``Queue``. ``in_place``: others of the event's key wait behind it, so it is retried
-    without leaving its place."""
+    """A queue's retry options: see ``Queue``. ``in_place`` is true for an ordered event, which is retried without
+    leaving its position, while later events of its key wait."""
 
     max_attempts: int
     backoff: float
@@ -106,7 +106,7 @@ class FailedAttempt(Struct):
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
-    """The verdict on an event that was not consumed."""
+    """Returns the verdict for an attempt that did not succeed."""
     kind, error, traceback, after = failed.kind, failed.error, failed.traceback, failed.after
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)
@@ -130,7 +130,7 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     first = h.moment(headers, h.FIRST_FAILED) or moment.now
     fresh = h.rescheduled(headers, attempts=attempts, first_failed=first, last_error=error)
     fresh = _cleared(fresh)
-    fresh[h.TRACEBACK] = h.without_middle(traceback, MOST_TRACEBACK)
+    fresh[h.TRACEBACK] = h.without_middle(traceback, MAX_TRACEBACK_LENGTH)
     if attempts >= (limits.max_attempts if failed.max_attempts is None else failed.max_attempts):
         reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
         return buried(fresh, reason, traceback, moment)
@@ -140,13 +140,13 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
 
 
 def _until_newer_code(message: Message, error: str, limits: Limits, moment: Moment) -> Verdict:
-    """The event has not begun, so no attempt is counted. It waits for a day at most, in its place too."""
+    """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
     since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
     waited = max(0.0, moment.now - since)
     why = f"waits for newer code: {error}"
     fresh = _cleared(h.rescheduled(message.headers, last_error=why))
     fresh.pop(h.TRACEBACK, None)
-    if waited >= MOST_FOR_CODE:
+    if waited >= NEWER_CODE_TIMEOUT:
         return buried(fresh, f"no worker with newer code came within a day: {error}", "", moment)
     fresh[h.NEWER_SINCE] = since
     if limits.in_place:
@@ -155,12 +155,12 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
 
 
 def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
-    """If others of its key wait behind it, the event is retried in its place, for at most 10 minutes. It stays the
-    same event, so its generation stays too."""
+    """Returns the verdict for a retry. An ordered event is retried in place, for at most 10 minutes, and keeps its
+    generation because no copy is made."""
     if not limits.in_place:
         return Reschedule(headers, delay)
     since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD) or moment.now
-    left = since + LONGEST_IN_PLACE - moment.now
+    left = since + IN_PLACE_TIMEOUT - moment.now
     if left <= 0:
         error = h.text(headers, h.LAST_ERROR)
         reason = "it was retried in place for 10 minutes, and its followers waited"
@@ -169,15 +169,15 @@ def _again(message: Message, headers: Headers, delay: float, limits: Limits, mom
 
 
 def _cleared(headers: Headers) -> Headers:
-    """The event has an outcome. So it is no longer a suspect, and has the code that it needs."""
+    """Removes the headers for a suspect and for needing newer code, which an outcome makes obsolete."""
     headers.pop(h.SUSPECT, None)
     headers.pop(h.NEWER_SINCE, None)
     return headers
 
 
 def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> Verdict:
-    """The verdict on an event that killed its executor. ``how`` completes the sentence "its executor …", as in "was
-    killed by signal SIGSEGV". A crash is a failed attempt too."""
+    """Returns the verdict for an event that killed its executor. A crash also counts as a failed attempt. ``how``
+    completes the sentence "its executor …", as in "was killed by signal SIGSEGV"."""
     headers = message.headers
     attempts = h.number(headers, h.ATTEMPTS) + 1
     crashes = h.number(headers, h.CRASHES) + 1
@@ -203,19 +203,18 @@ def _of_same_generation(message: Message, headers: Headers) -> Headers:
 
 
 def too_large(message: Message, most: int, moment: Moment) -> Verdict:
-    """The verdict on a body of more than ``most`` bytes."""
+    """Returns the verdict for a body of more than ``most`` bytes."""
     size = len(message.body)
     return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {most}", "", moment)
 
 
 def suspected(message: Message, delay: float = 0.0) -> Reschedule:
-    """The verdict on an event that came back twice without an outcome: it is marked, and runs alone. Nothing is
-    counted."""
+    """Returns the verdict that marks an event as a suspect, so that it runs in isolation. No attempt is counted."""
     return Reschedule(h.rescheduled(message.headers, suspect=True), delay)
 
 
 def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bury:
-    """To the dead letters, for ``reason``."""
+    """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
     kept = h.unasked(headers)
     return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
@@ -237,5 +236,5 @@ def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply |
 
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
-    """The reply to a request that is buried although its worker did not fail. None if it is not buried."""
+    """Returns the error reply for a request that is buried without an outcome, or None if it is not buried."""
     return of_error(name, h.text(verdict.headers, h.REASON)) if isinstance(verdict, Bury) else None

@@ -22,20 +22,19 @@ TIMEOUT = 60.0
 
 
 class Application(Struct):
-    """``programs``: those of the settings. ``workers``: how many queues have one. ``outbox``: whether there is one.
-    ``live``: whether browsers receive live events.
-    ``folders``: where the application's code is, as far as it was imported. ``mistake``: why it cannot run."""
+    """What the supervisor needs to know about the application."""
 
-    programs: dict[str, list[str]] = {}
-    workers: int = 0
+    programs: dict[str, list[str]] = {}  # the setting ``programs``
+    workers: int = 0  # the number of queues that have a worker
     outbox: bool = False
-    live: bool = False
-    folders: list[str] = []
-    mistake: str = ""
+    live: bool = False  # browsers receive live events
+    folders: list[str] = []  # the source folders of the modules that were imported
+    mistake: str = ""  # why the application cannot run
 
 
 async def ask(app: str) -> Application:
-    """Raises DeclarationError if the import ends the process, or takes longer than a minute."""
+    """Imports the application in a child process and returns its description. Raises DeclarationError if the import
+    kills that process, or takes longer than a minute."""
     import asyncio  # the process that answers does not need it
 
     reading, writing = os.pipe()
@@ -55,7 +54,7 @@ async def ask(app: str) -> Application:
 
 
 def _answer(fd: int, app: str) -> None:
-    """In that process: imports the application and writes the answer into the pipe ``fd``."""
+    """Imports the application and writes its description into the pipe ``fd``. Runs in the child process."""
     try:
         load(app)
         current = settings()
@@ -75,7 +74,7 @@ def _answer(fd: int, app: str) -> None:
 
 
 def _folders(base_dir: str) -> list[str]:
-    """``base_dir``, and the folders of the application's packages and modules."""
+    """Returns ``base_dir`` and the folders of the application's packages and modules."""
     folders = {base_dir}
     for name, module in list(sys.modules.items()):
         if "." not in name and is_own(name):

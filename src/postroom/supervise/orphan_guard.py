@@ -1,10 +1,10 @@
-"""A small shell that ends a program if the supervisor dies, even by SIGKILL."""
+"""A small shell script that terminates a program if the supervisor dies, even by SIGKILL."""
 
 import subprocess
 from typing import Final
 
-# Its standard input closes when the supervisor dies. Then it sends SIGTERM to the process group, and after the grace
-# SIGKILL. A line says that the group has ended: its number may soon belong to another.
+# The script's stdin closes when the supervisor dies. It then sends SIGTERM to the process group, and SIGKILL after
+# the grace period. A line on stdin dismisses it: the group has exited, and its id may soon be reused.
 _SCRIPT: Final = """
 trap '' INT TERM HUP QUIT
 read -r ended && exit 0
@@ -20,8 +20,8 @@ exit 0
 
 
 def guard(group: int, grace: float) -> "subprocess.Popen[bytes]":
-    """Starts it for a process group. ``grace``: seconds from the SIGTERM to the SIGKILL. When the group has ended,
-    call ``communicate`` with a line."""
+    """Starts the guard for a process group. ``grace`` is the seconds from SIGTERM to SIGKILL. Once the group has
+    exited, dismiss the guard by passing a line to ``communicate``."""
     return subprocess.Popen(
         ["/bin/sh", "-c", _SCRIPT, "postroom-guard", str(group), str(max(1, round(grace)))],
         stdin=subprocess.PIPE,

@@ -5,12 +5,12 @@ import sys
 import time
 from typing import Final
 
-LONGEST_LINE: Final = 65_536  # bytes; a longer one is printed in pieces
+MAX_LINE_LENGTH: Final = 65_536  # bytes; a longer one is printed in pieces
 _COLOURS: Final = (36, 33, 32, 35, 34, 31)  # of a terminal: cyan, yellow, green, magenta, blue, red
 
 
 class Output:
-    """``names``: those of all programs. ``as_json``: prints one JSON object per line."""
+    """Prints the lines of the programs ``names``: with aligned prefixes, or as JSON objects with ``as_json``."""
 
     def __init__(self, names: list[str], as_json: bool) -> None:
         self._as_json = as_json
@@ -23,7 +23,7 @@ class Output:
             self._prefixes[name] = prefix
 
     def line(self, program: str, line: bytes) -> None:
-        """Prints a line of a program. ``line`` has no line end."""
+        """Prints one line of a program's output, which is given without its newline."""
         text = line.decode("utf-8", "backslashreplace")
         print(self._object(program, text) if self._as_json else self._prefixes[program] + text, flush=True)
 

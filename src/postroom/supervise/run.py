@@ -1,4 +1,4 @@
-"""``postroom run``: which programs to start, and reloading them when code is saved."""
+"""``postroom run``: decides which programs to start, and reloads them when code is saved."""
 
 import asyncio
 import contextlib
@@ -48,18 +48,18 @@ def _programs(app: str, application: Application, grace: float, as_json: bool) -
         programs.append(Program(WORKERS, python(*words, *json), reloads=True))
     if application.outbox:  # the relay needs only the settings, so it is not reloaded
         programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
-    if application.live:  # this one too
+    if application.live:  # nor is the live server
         programs.append(Program(LIVE, python("-m", "postroom", "live", "--app", app, *json)))
     for name, command in application.programs.items():
-        if command[0] == "python":  # the one that runs this, not the first one in PATH
-            # -P is for our own modules. A script finds those beside it.
+        if command[0] == "python":  # use this interpreter, not the first one in PATH
+            # -P is only for our own modules. A script must be able to import the modules next to it.
             command = [*(word for word in python() if word != "-P"), *command[1:]]
         programs.append(Program(name, command))
     return programs
 
 
 async def _ask_after_save(app: str, before: Application) -> Application:
-    """Prints the mistake, waits until a file is saved, and asks the application again."""
+    """Prints the error, waits until a file is saved, and asks the application again."""
     print(f"{before.mistake}\nwaiting for a file to be saved", file=sys.stderr, flush=True)
     saved = asyncio.Event()
     watching = asyncio.ensure_future(_watch(before.folders, saved.set))

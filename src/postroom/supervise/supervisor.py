@@ -1,4 +1,4 @@
-"""Restarts programs that end, and stops all of them together."""
+"""Restarts programs that exit, and stops all of them together."""
 
 import asyncio
 import contextlib
@@ -15,14 +15,14 @@ from postroom.policy.blame import signal_name
 from postroom.policy.retry import HEALTHY_AFTER, restart_delay
 
 from .orphan_guard import guard
-from .output import LONGEST_LINE, Output
+from .output import MAX_LINE_LENGTH, Output
 
 KILL_AFTER: Final = 5.0  # seconds after the grace, in which a consumer closes its connection
-MANY: Final = 5  # this many quick ends in a row are a crash loop
+CRASH_LOOP: Final = 5  # this many early exits in a row are reported as a crash loop
 
 
 class Program(Struct, frozen=True):
-    """``reloads``: the program reloads its code on SIGHUP."""
+    """A program to supervise. ``reloads`` is true if it reloads its code on SIGHUP."""
 
     name: str
     command: list[str]
@@ -30,7 +30,7 @@ class Program(Struct, frozen=True):
 
 
 class Supervisor:
-    """``grace``: seconds that programs get to stop. They are killed ``KILL_AFTER`` later."""
+    """Keeps programs running. At shutdown they get ``grace`` plus ``KILL_AFTER`` seconds before they are killed."""
 
     def __init__(self, programs: list[Program], grace: float, output: Output) -> None:
         self._programs = programs
@@ -38,8 +38,7 @@ class Supervisor:
         self._output = output
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._stopping = False
-        self._hurry = asyncio.Event()
-        """Ends the pauses before restarts."""
+        self._wake_up = asyncio.Event()  # ends the backoff before a restart
 
     async def run(self) -> None:
         """Runs all programs until a signal stops them."""
@@ -47,22 +46,22 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self._ask_to_stop)
         loop.add_signal_handler(signal.SIGQUIT, self._stop_at_once)
-        await asyncio.gather(*(self._keep(program) for program in self._programs))
+        await asyncio.gather(*(self._keep_running(program) for program in self._programs))
 
     def reload(self) -> None:
-        """Call it when code has changed. Programs that can reload do so; those that wait for a restart start now."""
+        """Sends SIGHUP to the programs that can reload, and starts those that are waiting for a restart."""
         for program in self._programs:
             process = self._running.get(program.name)
             if program.reloads and process is not None:
                 process.send_signal(signal.SIGHUP)
-        self._hurry.set()
-        self._hurry.clear()
+        self._wake_up.set()
+        self._wake_up.clear()
 
     def _ask_to_stop(self) -> None:
         if self._stopping:
             self._stop_at_once()
         self._stopping = True
-        self._hurry.set()
+        self._wake_up.set()
         for process in self._running.values():
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
@@ -70,22 +69,22 @@ class Supervisor:
 
     def _stop_at_once(self) -> None:
         self._stopping = True
-        self._hurry.set()
+        self._wake_up.set()
         for process in self._running.values():
             _kill_group(process.pid)
 
-    async def _keep(self, program: Program) -> None:
+    async def _keep_running(self, program: Program) -> None:
         failures = 0
         while not self._stopping:
             started = time.monotonic()
-            how = await self._live(program)
+            how = await self._run_once(program)
             if self._stopping:
                 return
             lasted = time.monotonic() - started
             failures = failures + 1 if lasted < HEALTHY_AFTER else 1
             delay = restart_delay(failures - 1, random.random())
             text = f"{how} after {lasted:.1f} s; it is started again in {delay:.1f} s"
-            if failures % MANY == 0:
+            if failures % CRASH_LOOP == 0:
                 text += (
                     f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; what it printed says why."
                     f" Its command is {' '.join(program.command)}"
@@ -93,9 +92,9 @@ class Supervisor:
             for line in text.splitlines():
                 self._output.line(program.name, line.encode())
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._hurry.wait(), delay)
+                await asyncio.wait_for(self._wake_up.wait(), delay)
 
-    async def _live(self, program: Program) -> str:
+    async def _run_once(self, program: Program) -> str:
         """Runs a program once. Returns how it ended."""
         try:
             process = await asyncio.create_subprocess_exec(
@@ -105,15 +104,15 @@ class Supervisor:
                 stderr=subprocess.STDOUT,
                 env={**os.environ, "PYTHONUNBUFFERED": "1"},
                 start_new_session=True,
-                limit=LONGEST_LINE,
+                limit=MAX_LINE_LENGTH,
             )
         except OSError as error:
             return f"cannot be started ({error})"
         guarding = guard(process.pid, self._grace + KILL_AFTER)
         self._running[program.name] = process
-        if self._stopping:  # since it was started, so it has done nothing yet
+        if self._stopping:  # the shutdown began while it was starting, so it has done no work yet
             _kill_group(process.pid)
-        pumping = asyncio.ensure_future(self._pump(program, process))
+        pumping = asyncio.ensure_future(self._forward_output(program, process))
         await process.wait()
         _kill_group(process.pid)  # processes that it left
         guarding.communicate(b"\n")
@@ -123,7 +122,7 @@ class Supervisor:
         status = process.returncode or 0
         return f"ended with status {status}" if status >= 0 else f"was killed by {signal_name(-status)}"
 
-    async def _pump(self, program: Program, process: asyncio.subprocess.Process) -> None:
+    async def _forward_output(self, program: Program, process: asyncio.subprocess.Process) -> None:
         reader = process.stdout
         assert reader is not None
         while True:

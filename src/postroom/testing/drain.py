@@ -10,7 +10,7 @@ from msgspec import structs
 from postroom.brokers.base import Delivery
 from postroom.brokers.memory import MemoryBroker
 from postroom.consumer.in_flight import InFlightEvent
-from postroom.consumer.inline import InlineConsumer, Outcome
+from postroom.consumer.inline import InlineConsumer, InlineOutcome
 from postroom.consumer.log import Log
 from postroom.consumer.queue_state import QueueState
 from postroom.errors import PostroomError
@@ -51,9 +51,10 @@ class Drain(InlineConsumer):
         self._error: BaseException | None = None
         self._log = _SilentLog()
         loop = JumpingLoop(broker, self.stop)
-        super().__init__(broker, loop, loop.run_until_complete, self._log)
         chance = Faults.active.dice.random if Faults.active else random.random  # so that a seed repeats it
-        self.settlement.moment = lambda: Moment(broker.clock(), "test", chance())
+        super().__init__(
+            broker, loop, loop.run_until_complete, self._log, lambda: Moment(broker.clock(), "test", chance())
+        )
 
     def drain(self) -> Drained:
         """Raises what a worker or a function of ``on_buried`` raised, and PostroomError if events keep coming."""
@@ -113,7 +114,7 @@ class Drain(InlineConsumer):
         except BaseException as error:  # noqa: BLE001 - it is raised when the event is settled
             self._fail(error)
 
-    def settle(self, outcomes: list[Outcome]) -> None:
+    def settle(self, outcomes: list[InlineOutcome]) -> None:
         """As ``InlineConsumer.settle``."""
         for events, outcome, _ in outcomes:
             if not isinstance(outcome, Failed):

@@ -1,7 +1,7 @@
 """A drain that simulates faults: see ``fault_mode``."""
 
 from postroom.consumer.in_flight import InFlightEvent
-from postroom.consumer.inline import Outcome
+from postroom.consumer.inline import InlineOutcome
 from postroom.consumer.queue_state import QueueState
 from postroom.executor.protocol import Failed
 from postroom.policy.blame import blame
@@ -53,7 +53,7 @@ class FaultyDrain(Drain):
         queue.put_back(taken[room:])
         return taken[:room] + doubles
 
-    def settle(self, outcomes: list[Outcome]) -> None:
+    def settle(self, outcomes: list[InlineOutcome]) -> None:
         """As ``InlineConsumer.settle``, but some events run again, because their executor crashes or because they are
         delivered twice."""
         finished = [event for events, outcome, _ in outcomes if not isinstance(outcome, Failed) for event in events]

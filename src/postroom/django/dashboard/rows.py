@@ -13,7 +13,7 @@ from postroom.operate.formatting import UNKNOWN, count, counted, progress, span
 from postroom.operate.history import History
 from postroom.operate.listing import ListedQueue
 from postroom.operate.run_checks import ALL_CONSUMERS, Status
-from postroom.policy.checks import State, long_after
+from postroom.policy.checks import CheckState, long_after
 from postroom.policy.report import Running, WorkerReport
 from postroom.printable import safe_lines
 from postroom.runtime.runtime import settings as current_settings
@@ -33,7 +33,7 @@ def verdict(snapshot: Snapshot) -> str:
         return f"No problems in {counted(queues, 'queue')}." if queues else "There are no queues yet."
     worst, *others = snapshot.problems
     consumers = sum(state.figures.consumers for state in snapshot.listing.queues if state.figures)
-    if worst.state in (State.NO_CONSUMERS, State.NO_QUEUE) and not consumers:
+    if worst.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not consumers:
         return "No consumer is connected, so all events wait."
     more = f", and {counted(len(others), 'more problem')}" if others else ""
     if worst.queue == ALL_CONSUMERS:
@@ -43,7 +43,7 @@ def verdict(snapshot: Snapshot) -> str:
 
 def words(status: Status) -> str:
     """Such as ``no consumers``."""
-    backlog = status.state in (State.BACKLOG_BURST, State.BACKLOG_STEADY)
+    backlog = status.state in (CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY)
     return "backlog" if backlog else status.state.replace("-", " ")
 
 

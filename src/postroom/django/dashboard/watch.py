@@ -20,7 +20,7 @@ from postroom.operate.history import History
 from postroom.operate.import_application import what_and_where
 from postroom.operate.listing import Listing, listing, with_flows
 from postroom.operate.run_checks import Status
-from postroom.policy.checks import Level, State, slower
+from postroom.policy.checks import CheckState, Level, slower
 from postroom.relay.sources import sources
 from postroom.runtime import runtime
 
@@ -76,7 +76,9 @@ class Watch:
             problems += self._slow([state.queue for state in listed.queues])
         except PostroomError as error:
             away = str(error)
-            problems.append(Status(Level.CRITICAL, State.NO_BROKER, run_checks.all_of([]), away, "postroom doctor"))
+            problems.append(
+                Status(Level.CRITICAL, CheckState.NO_BROKER, run_checks.all_of([]), away, "postroom doctor")
+            )
         finally:
             connections.close_all()  # this thread's, which may have counted flows
         if sources():
@@ -91,7 +93,7 @@ class Watch:
             recent = _time_of(self.history.last_hour(queue)[-RECENT:])
             if recent[0] and (times := slower(recent, _time_of(self.history.last_day(queue)[:-1]))):
                 what = f"its events take {recent[1] / recent[0]:.1f} s each, {times:.0f} times as long as usual"
-                yield Status(Level.WARNING, State.SLOW, queue, what, f"postroom running {queue}")
+                yield Status(Level.WARNING, CheckState.SLOW, queue, what, f"postroom running {queue}")
 
 
 def _time_of(steps: list[Outcomes]) -> tuple[int, float]:
@@ -123,5 +125,5 @@ def _load_workers() -> Status | None:
     except Exception as error:
         log.exception("the workers cannot be imported")
         what = f"they cannot be imported, so no consumer can start: {what_and_where(error)}"
-        return Status(Level.CRITICAL, State.CANNOT_CHECK, "workers", what, "postroom doctor")
+        return Status(Level.CRITICAL, CheckState.CANNOT_CHECK, "workers", what, "postroom doctor")
     return None

@@ -7,7 +7,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from postroom.cli import purge_queue
-from postroom.cli.main import UsageError, add_broker_argument
+from postroom.cli.errors import UsageError
+from postroom.cli.main import add_broker_argument
 from postroom.cli.verbs import typed
 from postroom.django.management.within import within
 from postroom.errors import PostroomError
