@@ -11,11 +11,8 @@ from postroom.wire.reply import Reply, of_error
 
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
-IN_PLACE_TIMEOUT = 600.0
-"""Seconds for which an event may be retried in its place, while others wait behind it."""
-
-MAX_TRACEBACK_LENGTH = 4096
-"""Characters of the traceback that a retried event has with it. A dead letter has more."""
+IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
+MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
 
 
 class Ack(Struct, frozen=True):
@@ -223,8 +220,7 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
 
 
 def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply | None:
-    """The reply to a request that was not consumed. ``kind`` and ``error``: see ``FailedAttempt``. None if
-    the request is tried again, or if nobody waits any more."""
+    """Returns the error reply for a failed request, or None if it will be retried or its caller has given up."""
     if isinstance(verdict, Reschedule) or kind is FailureKind.EXPIRED:
         return None
     if kind is FailureKind.FAILED:
