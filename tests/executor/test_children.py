@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from postroom.executor.memory import peak
+from postroom.executor.report import peak
 from tests.consumer.stage import Stage, children
 from tests.waiting import PATIENCE
 
@@ -53,7 +53,7 @@ def test_an_executor_survives_a_signal_to_all(stage: Stage) -> None:
 
 GROWS = """
 import time
-from postroom.executor.memory import peak
+from postroom.executor.report import peak
 print(peak())
 held = b"x" * 80_000_000
 while peak() < 80_000_000:  # it looks once a second

@@ -38,16 +38,12 @@ class WorkerTasks:
         self._end: Future[None] | None = None
 
     def put(self, items: list[Item]) -> None:
-        """Queues events to be consumed."""
         self._waiting.extend(items)
         self._loop.call_soon_threadsafe(self._begin)
 
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
-        left = []
-        while (item := self._next()) is not None:
-            left.append(item.place)
-        return left
+        return [item.place for item in iter(self._next, None)]
 
     def _next(self) -> Item | None:
         try:

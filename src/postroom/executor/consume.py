@@ -84,7 +84,7 @@ def _open(runner: QueueRunner, items: list[Item], good: list[tuple[Item, Event, 
 
 
 def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> tuple[T | None, BaseException | None]:
-    """Calls ``act`` within the slot's time limit. Returns what it returned, and what it raised."""
+    """Calls ``act`` within the slot's time limit. Returns its result and its exception, one of which is None."""
     result: T | None = None
     error: BaseException | None = None
     try:

@@ -329,7 +329,7 @@ class Workers:
         return [each for threads in self._threads for each in threads.running()]
 
     def read(self, inbox: Iterator[Any]) -> None:
-        """Gives the events from the consumer to the workers, until told to stop."""
+        """Dispatches the consumer's messages to the workers, until it is told to stop."""
         queues = self._queues
         for message in inbox:
             if isinstance(message, Work):
@@ -392,7 +392,6 @@ class WorkerThreads:
                 self._jobs.put(item)
 
     def start(self) -> None:
-        """Gives each slot a thread."""
         if self._first is None:
             return
         others = [OwnThread(f"postroom-{self._runner.name}-{number}") for number in range(1, len(self._slots))]
@@ -411,7 +410,6 @@ class WorkerThreads:
                 consume_one(report, job, slot, jobs.empty())
 
     def running(self) -> list[worker_log.Running]:
-        """Returns the events and batches that are being consumed."""
         jobs = [job for slot, job in zip(self._slots, self._latest, strict=True) if slot.place and job is not None]
         return [(self._runner.name, [each.id for each in (job if isinstance(job, list) else [job])]) for job in jobs]
 

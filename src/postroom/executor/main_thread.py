@@ -54,7 +54,6 @@ def _is_thread_error(error: BaseException) -> bool:
 
 
 def _origin(error: BaseException) -> TracebackType | None:
-    """Returns the innermost entry of the error's traceback."""
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:
         entry = entry.tb_next

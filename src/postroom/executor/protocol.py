@@ -163,7 +163,7 @@ class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
 
 
 class Stop(Struct, tag=9, array_like=True):
-    """Down: start nothing more, finish what runs, exit."""
+    """Down: start no more events, finish the running ones, and exit."""
 
 
 class GaveBack(Struct, tag=10, array_like=True):
@@ -211,14 +211,14 @@ def frame(message: Down | Up) -> bytes:
 
 
 class Frames:
-    """Splits the received bytes into messages. ``kind``: Down or Up."""
+    """Decodes the bytes from a socket into messages. ``kind`` is ``Down`` or ``Up``."""
 
     def __init__(self, kind: Any) -> None:
         self._buffer = bytearray()
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def feed(self, data: bytes) -> list[Any]:
-        """Returns the messages that are complete now."""
+        """Buffers received bytes, and returns the messages that they complete."""
         buffer = self._buffer
         buffer += data
         messages = []
@@ -287,14 +287,12 @@ class Scoreboard:
             self._times = memory[:states].cast("d")
 
     def close(self) -> None:
-        """Unmaps the memory and closes its descriptor."""
         for view in (self.states, self._places, self._times):
             view.release()
         self._memory.close()
         os.close(self.fd)
 
     def mark_all(self, places: Iterable[int], state: int) -> None:
-        """Sets the same state for several events."""
         states = self.states
         for place in places:
             states[place] = state

@@ -1,12 +1,13 @@
 """Sends the outcomes of events to the consumer."""
 
+import resource
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
-from .memory import peak
 from .protocol import FINISHED, Done, Failed, Item, Scoreboard
 from .runner import QueueRunner
 
@@ -78,7 +79,6 @@ class Report:
                 self.waiting.put(None)
 
     def flush(self) -> None:
-        """Sends the buffered outcomes."""
         with self._lock:
             self._flush()
 
@@ -89,3 +89,13 @@ class Report:
 
     def _send_done(self, places: list[int], seconds: float, reply: bytes | None = None) -> None:
         self._send(Done(self.runner.name, places, seconds, peak() if self.measures_memory else 0, reply))
+
+
+def peak() -> int:
+    """Returns the peak resident memory of this process, in bytes."""
+    try:
+        # getrusage would also count the time before exec, when this process was a copy of its parent.
+        with Path("/proc/self/status").open("rb") as status:
+            return next(1024 * int(line.split()[1]) for line in status if line.startswith(b"VmHWM:"))
+    except (OSError, StopIteration):  # macOS has no /proc, and counts from exec, in bytes
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

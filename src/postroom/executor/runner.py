@@ -147,7 +147,6 @@ class QueueRunner:
         return self.queue.codec.convert(data)
 
     def stop(self) -> None:
-        """Calls the worker's ``stop``, if it is a class."""
         if self._worker is not None:
             self.context.run(self._worker.stop)
 
@@ -184,7 +183,6 @@ def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
 
 
 def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
-    """Returns a handler like that of ``_in_this_process``, for an async worker."""
     forks = _forks
 
     async def consume(attempt: Attempt) -> Any:

@@ -40,7 +40,6 @@ class Slot:
         self._armed = True
 
     def restart(self) -> None:
-        """Restarts the event's time limit."""
         self._fired = None
         self._scoreboard.occupy(self._slot, self.place)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from postroom.log_lines import Lines, LogStyle
-from postroom.queues import registry
+from postroom.queues import project
 from postroom.runtime.attempt import current_events
 
 Running = tuple[str, Sequence[str]]
@@ -73,9 +73,7 @@ class WorkerLog(logging.StreamHandler[Any]):
             for logger in list(root.manager.loggerDict.values()):
                 if isinstance(logger, logging.Logger) and _writes(logger) and logger.level == logging.NOTSET:
                     logger.setLevel(logger.getEffectiveLevel())  # not ours, which follows
-            self._own_packages |= {
-                each.target.__module__.partition(".")[0] for each in registry.assignments().values()
-            }
+            self._own_packages |= project.of_workers()
             self._sets_level = True
             root.setLevel(logging.INFO)
 

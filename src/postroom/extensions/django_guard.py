@@ -14,7 +14,7 @@ from postroom.url import masked
 
 
 class DjangoGuard(Extension):
-    """Loaded in any process that has imported Django."""
+    """Checks the broker's settings in any process that has imported Django."""
 
     def on_connect(self, settings: Settings, broker: Broker) -> None:
         """Raises SettingsError if the app is missing, or if a real worker would run the events of a test."""

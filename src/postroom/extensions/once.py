@@ -22,7 +22,7 @@ log = logging.getLogger("postroom")
 
 
 class Once(Extension):
-    """Applies to workers declared ``once=True``, and to events that cancel another event."""
+    """The extension for workers declared ``once=True``, and for events that cancel another event."""
 
     def __init__(self) -> None:
         self._inboxes: dict[str, Inbox] = {}  # of the workers that have started

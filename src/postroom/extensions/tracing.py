@@ -7,6 +7,10 @@ It applies only if the application has imported OpenTelemetry's SDK. The context
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from opentelemetry import trace
+from opentelemetry.context import Context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
 from postroom.queues.middleware import ConsumeMiddleware
 from postroom.queues.signals import Drop, Retry
 from postroom.wire.event import Event
@@ -22,9 +26,6 @@ class Tracing(ConsumeMiddleware):
     @contextmanager
     def around_publish(self, queue: str, messages: list[Message]) -> Iterator[None]:
         """Opens a span for a publish. The messages get its context, unless their publisher has given them another."""
-        from opentelemetry import trace
-        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
         attributes = _attributes("send", queue, [message.id for message in messages])
         if len(messages) == 1:
             attributes["messaging.message.body.size"] = len(messages[0].body)
@@ -47,10 +48,6 @@ class Tracing(ConsumeMiddleware):
 def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Opens a span for a consume. It continues the trace of its event. A batch has a trace of its own, with links to
     those of its events."""
-    from opentelemetry import trace
-    from opentelemetry.context import Context
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-
     headers = [{name: str(value) for name, value in event.headers.items()} for event in events]
     theirs = [TraceContextTextMapPropagator().extract(each, Context()) for each in headers]
     with trace.get_tracer("postroom").start_as_current_span(

@@ -36,8 +36,6 @@ SUFFIX = "-postroom-lock"
 """Appended to the path of an SQLite database to name its lock file."""
 
 HEARTBEAT_INTERVAL = 5.0
-"""Seconds between two heartbeats of a relay."""
-
 HEARTBEAT_TIMEOUT = 30.0
 """Seconds without a heartbeat after which a relay counts as dead."""
 
@@ -67,7 +65,7 @@ _LIMITS = (
 
 
 class MissingTables(OutboxError):
-    """The database has no outbox, or not yet."""
+    """The database does not have the outbox's tables."""
 
 
 class Waiting(Struct, frozen=True):
@@ -80,7 +78,7 @@ class Waiting(Struct, frozen=True):
 
     @property
     def age(self) -> float:
-        """Seconds that the oldest has waited."""
+        """The age of the oldest event, in seconds."""
         return max(0.0, time.time() - self.since)
 
 
@@ -121,7 +119,7 @@ class Database:
         return True
 
     def has_broker(self, transactions: Transactions) -> bool:
-        """Whether the broker is in this database. Raises BrokerError."""
+        """Returns whether the broker's tables are in this database. Raises BrokerError."""
         return self.dialect.vendor == "postgresql" and transactions.reaches(
             place_of(self._connection), lambda statement, values: len(self.do(statement, values))
         )
@@ -137,7 +135,6 @@ class Database:
         return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
     def create_tables(self) -> None:
-        """Creates the outbox's tables if they are missing."""
         for statement in schema(self.dialect.vendor):
             self.do(statement)
 

@@ -131,7 +131,6 @@ class AssignQueue(_OtherOptions, frozen=True):
             refuse(DeclarationError(f"{why}with a Queue or the name of one"), here())
 
     def __call__(self, target: W) -> W:
-        """Registers the worker, and returns it."""
         return self._register(target)
 
     def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
@@ -240,7 +239,7 @@ def _check_class(target: type) -> None:
 
 
 def _check_arguments(called: Any, *event: None) -> None:
-    """Raises DeclarationError if ``called`` cannot be called with ``event``."""
+    """Raises DeclarationError unless the function accepts exactly these positional arguments."""
     # A decorator may supply the other arguments of the function that it wraps.
     signature = inspect.signature(called, follow_wrapped=False)
     try:

@@ -52,7 +52,7 @@ class DeadLetter(Letter, frozen=True):
 
 
 def letter(message: Message, headers: Headers) -> Letter:
-    """Reads why a message died from the headers of its dead letter."""
+    """Returns the details of a burial, read from the headers of the dead letter."""
     return Letter(
         message.id,
         h.moment(headers, h.DIED),

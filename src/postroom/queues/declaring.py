@@ -96,6 +96,5 @@ def refuse(error: DeclarationError, place: SourceLine) -> None:
 
 
 def raise_collected() -> None:
-    """Raises the first error that was collected, if there is any."""
     for error, _ in current().registry.errors or ():
         raise error

@@ -20,17 +20,20 @@ def packages() -> list[str]:
     The processes of one project share some of these names, on all machines and across deploys. Two projects usually
     share none.
     """
-    workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
-    names = sorted((workers | own) - _IN_EVERY_PROJECT)
+    names = sorted((of_workers() | own) - _IN_EVERY_PROJECT)
     return names if len(names) <= MAX_PACKAGES else []
 
 
 def is_own(package: str) -> bool:
-    """Whether this top-level package or module belongs to the application, and is imported."""
-    workers = {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
+    """Returns whether this top-level package or module is imported, and belongs to the application."""
     module = sys.modules.get(package)
-    return package not in _IN_EVERY_PROJECT and module is not None and (package in workers or _is_own(module))
+    return package not in _IN_EVERY_PROJECT and module is not None and (package in of_workers() or _is_own(module))
+
+
+def of_workers() -> set[str]:
+    """Returns the top-level packages that declare workers."""
+    return {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
 
 
 def _is_own(module: ModuleType) -> bool:

@@ -12,6 +12,7 @@ from postroom.wire.codec import Codec
 from postroom.wire.message import MAX_BODY_BYTES
 
 from .declaring import declares, expect, here, refuse
+from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
 
@@ -24,7 +25,6 @@ MAX_KEY_BYTES: Final = 255
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 _RATE: Final = re.compile(r"(\d+)/(s|m|h|d)")
-_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 class Throttle(Struct, frozen=True):
@@ -204,7 +204,7 @@ def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, 
         parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
         if parts is None or int(parts[1]) == 0:
             raise DeclarationError(f'queue {queue!r}: rate is {rate!r}; write "10/s", "100/m", "1000/h" or "5/d"')
-        interval = _SECONDS[parts[2]] / int(parts[1])
+        interval = UNIT_SECONDS[parts[2]] / int(parts[1])
     return Throttle(limit or 0, interval, by_key, unique)
 
 

@@ -20,7 +20,7 @@ class RetryRule(Struct, frozen=True):
 
 
 def check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None:
-    """Raises DeclarationError for rules that cannot work."""
+    """Raises DeclarationError if a worker's ``retry_rules`` are invalid."""
     if not isinstance(rules, Mapping):
         raise DeclarationError(
             f"queue {queue!r}: retry_rules is {rules!r}; write {{ValueError: RetryRule(max_attempts=1)}}"

@@ -13,12 +13,11 @@ from postroom.errors import DeclarationError
 Missed = Literal["latest", "all", "none"]
 
 MAX_MISSED: Final = 1000
-"""How many of the latest missed events are published with ``missed="all"``."""
 MISSED_AFTER: Final = 10.0
 """Seconds after which an event that was not published counts as missed."""
 
 _INTERVAL: Final = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|h|d)")
-_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -40,8 +39,8 @@ class Schedule(Struct, frozen=True):
     def __str__(self) -> str:
         if self.cron:
             return f"{self.cron} {self.timezone}"
-        unit = next(unit for unit in "dhms" if self.seconds % _SECONDS[unit] == 0 or unit == "s")
-        return f"every {self.seconds / _SECONDS[unit]:g}{unit}"
+        unit = next(unit for unit in "dhms" if self.seconds % UNIT_SECONDS[unit] == 0 or unit == "s")
+        return f"every {self.seconds / UNIT_SECONDS[unit]:g}{unit}"
 
     def after(self, moment: datetime) -> datetime:
         """Returns the first scheduled time after ``moment``, or raises StopIteration. When clocks change, a skipped
@@ -92,7 +91,7 @@ def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> 
         return structs.replace(every, missed=missed)
     interval = _INTERVAL.fullmatch(every) if isinstance(every, str) else None
     if interval is not None:
-        seconds = float(interval[1]) * _SECONDS[interval[2]]
+        seconds = float(interval[1]) * UNIT_SECONDS[interval[2]]
     elif isinstance(every, timedelta):
         seconds = every.total_seconds()
     elif isinstance(every, int | float):

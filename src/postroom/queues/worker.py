@@ -7,7 +7,7 @@ P = TypeVar("P")
 
 
 class _Worker(ABC, Generic[P]):
-    """One instance is made per executor."""
+    """The base of worker classes. Each executor creates one instance."""
 
     def start(self) -> None:
         """Opens resources that all events use, such as a connection. Runs once, before the first event."""

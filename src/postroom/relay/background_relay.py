@@ -98,7 +98,7 @@ class BackgroundRelay:
         self._wait(ended, seconds)
 
     def go_on(self) -> None:
-        """Ends a pause."""
+        """Lets the threads start again after ``pause``."""
         self._thread.put(self._end_pause)
 
     def _wait(self, begin: Callable[[], Callable[[], bool]], seconds: float) -> bool:

@@ -201,7 +201,6 @@ def has_nan(value: Any) -> bool:
 
 
 def name_of(type: Any) -> str:
-    """A type's name, for messages."""
     return getattr(type, "__qualname__", None) or str(type)
 
 

@@ -38,7 +38,7 @@ class Event(Struct, frozen=True):
 
     @property
     def age(self) -> float:
-        """Seconds since it was published."""
+        """The seconds since the event was published."""
         return time.time() - self.published
 
     def progress(

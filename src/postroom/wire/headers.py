@@ -84,7 +84,7 @@ def text(headers: Mapping[str, Header], name: str) -> str:
 
 
 def awaits_result(headers: Mapping[str, Header]) -> bool:
-    """Returns whether somebody waits for what the event's worker returns: it is a request, or a step of a flow."""
+    """Returns whether the worker's result is awaited, because the event is a request or a step of a flow."""
     return REPLY_TO in headers or STEP in headers
 
 
@@ -135,9 +135,7 @@ def without_past(headers: Mapping[str, Header]) -> Headers:
 
 def revived(headers: Mapping[str, Header]) -> Headers:
     """Returns the headers for a requeued dead letter: the history of its failures and its burial is removed."""
-    gone = {*_OF_A_BURIAL, *_OF_FAILURES}
-    kept = {name: value for name, value in headers.items() if name not in gone}
-    return rescheduled(kept)
+    return rescheduled({name: value for name, value in without_past(headers).items() if name not in _OF_A_BURIAL})
 
 
 def marked(headers: Headers) -> bool:

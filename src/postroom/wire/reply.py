@@ -14,7 +14,7 @@ MAX_ERROR_NAME_LENGTH = 255
 
 
 class WrongReply(PostroomError):
-    """What the worker returned cannot be sent as a reply."""
+    """A worker's result cannot be encoded as JSON, or is too large."""
 
 
 class Reply(Struct):

@@ -13,7 +13,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
 from .failure import Failure
-from .step_item import step_item_in
+from .step_key import step_key_in
 from .steps import store_failure
 from .waiting import Waiting
 
@@ -38,7 +38,7 @@ def cancel(stored: Results, flow: str) -> bool:
     stored.forget_steps(flow)
     headers = msgspec.json.decode(row.body, type=Waiting).event.headers
     if h.STEP in headers:
-        store_failure(step_item_in(headers), Failure("EventCancelled", "the flow was cancelled"))
+        store_failure(step_key_in(headers), Failure("EventCancelled", "the flow was cancelled"))
     return True
 
 

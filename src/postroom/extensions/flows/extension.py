@@ -24,7 +24,7 @@ from postroom.wire.message import Message
 from . import steps
 from .cancelling import also_cancel, cancellation_of
 from .failure import Failure
-from .step_item import step_item_in
+from .step_key import step_key_in
 
 log = logging.getLogger("postroom")
 
@@ -32,10 +32,9 @@ STORE_TIMEOUT: Final = 30.0
 
 
 class Flows(Extension):
-    """Applies to the queue of a flow, and to any event that is a step of one."""
+    """The extension for the queue of a flow, and for any event that is a step of one."""
 
     def on_result(self, attempt: Attempt, result: Any) -> None:
-        """Stores the result of a step."""
         (message,) = attempt.messages
         if h.STEP in message.headers:
             steps.store_result(message, result, registry.queue(attempt.queue).max_bytes)
@@ -45,10 +44,10 @@ class Flows(Extension):
         if failed.kind.discards and h.STEP in message.headers:
             failure = Failure(failed.kind.capitalize(), failed.error)
             # Django allows no database access on the thread of an event loop.
-            apart(lambda: steps.store_failure(step_item_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
+            apart(lambda: steps.store_failure(step_key_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
 
     def on_buried(self, queue: str, message: Message) -> None:
-        """Marks a flow as dead, and fails a step that has become a dead letter. A child flow is both."""
+        """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
         headers = message.headers
         reason = h.text(headers, h.REASON)
         retrying_results(queue).change_own(
@@ -56,7 +55,7 @@ class Flows(Extension):
         )
         if h.STEP in headers:
             error, _, text = (h.text(headers, h.LAST_ERROR) or reason).partition(": ")
-            steps.store_failure(step_item_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
+            steps.store_failure(step_key_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         """Ends the flow too. A flow that waits has no event that the broker could cancel."""

@@ -26,7 +26,7 @@ from . import steps
 from .cancelling import Cancellation, alive, cancel
 from .failure import FAILURES, failure_of
 from .run import Run, is_last, run_flow
-from .step_item import step_item_in
+from .step_key import step_key_in
 from .steps import Call
 from .waiting import Notification, notification_step, store_notification
 
@@ -52,7 +52,6 @@ class DeclareFlow(AssignQueue, frozen=True):
     called = "flow"
 
     def __call__(self, target: F) -> F:
-        """Registers the function, and returns it."""
         try:
             payload = _payload_type(self, target)
         except DeclarationError as error:
@@ -129,18 +128,18 @@ def _declare_steps(given: DeclareFlow, name: str) -> None:
             return store_notification(name, message, event)
         if isinstance(event, Cancellation):
             return cancel(retrying_results(name), event.flow)
-        step_item = step_item_in(message.headers)
-        current_event().progress(text=f"{step_item.flow}: {step_item.step} {step_item.item} of {step_item.count}")
-        if not alive(name, step_item.flow):
+        key = step_key_in(message.headers)
+        current_event().progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
+        if not alive(name, key.flow):
             attempt.result_deferred = True  # the flow has ended, so no result is stored
             return None
         try:
-            return steps.run(event, given.using, step_item, of_steps.max_bytes)
+            return steps.run(event, given.using, key, of_steps.max_bytes)
         except FAILURES as error:
             if not is_last(error, of_steps, given.retry_rules or {}, current_event().attempt):
                 raise
-            which = (step_item.step, step_item.item, step_item.count)
-            log.warning("%s %s: step %r %d of %d was given up", name, step_item.flow, *which, exc_info=error)
+            which = (key.step, key.item, key.count)
+            log.warning("%s %s: step %r %d of %d was given up", name, key.flow, *which, exc_info=error)
             return failure_of(error)
 
 
@@ -167,7 +166,7 @@ def notify_flow(
 
 
 async def anotify_flow(queue: Queue[Any] | str, flow_id: str, name: str, value: Any = None) -> None:
-    """``notify_flow`` for async code."""
+    """Notifies a flow like ``notify_flow``, from async code."""
     await aqueue_json_publish(_steps_of(queue), _notification(queue, flow_id, name, value), urgent=True)
 
 

@@ -42,7 +42,6 @@ def function_at(path: str) -> Callable[..., Any]:
 
 
 def _found(path: str) -> Any:
-    """Returns the object at an import path, or None."""
     try:
         return resolve_name(path)
     except (ImportError, AttributeError, ValueError):

@@ -29,7 +29,7 @@ from . import steps
 from .exactly_once import forget, in_transaction
 from .failure import FAILURES, Failure, failure_of
 from .functions import ANY, check, digest, exists, reference, result_type
-from .step_item import StepItem
+from .step_key import StepKey
 from .waiting import Waiting, notification_step, wake
 
 P = ParamSpec("P")
@@ -143,12 +143,12 @@ class Run:
         """
         if isinstance(function, Queue):
             return self.each(function, args)[0]
-        return self._run_inline(function, args, kwargs, once=False)
+        return self._inline(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs a step in a transaction of Django's database that also stores the checkpoint. So the function's writes
         to that database, and its publishes, take effect exactly once, even if the process is killed."""
-        result: T = self._run_inline(function, args, kwargs, once=True)
+        result: T = self._inline(function, args, kwargs, once=True)
         return result
 
     @overload
@@ -187,13 +187,13 @@ class Run:
             return self._run_as_events(function.name, function, items, [ANY] * len(items), return_exceptions)
         check(function)
         calls = [partial(function, item) for item in items]
-        return self._run_in_parallel(getattr(function, "__qualname__", "each"), calls, once, return_exceptions)
+        return self._parallel(getattr(function, "__qualname__", "each"), calls, once, return_exceptions)
 
     def all(self, *calls: Callable[[], Any], once: bool = False, return_exceptions: bool = False) -> list[Any]:
         """Calls different functions in parallel, like ``each``: ``run.all(partial(resize, a), partial(scan, a))``."""
         for call in calls:
             check(call)
-        return self._run_in_parallel("all", [partial(call) for call in calls], once, return_exceptions)
+        return self._parallel("all", [partial(call) for call in calls], once, return_exceptions)
 
     @leaving
     def sleep(self, /, seconds: "float | timedelta" = 0, **parts: float) -> None:
@@ -235,9 +235,7 @@ class Run:
     # One step in this event
 
     @leaving
-    def _run_inline(
-        self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool
-    ) -> Any:
+    def _inline(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool) -> Any:
         check(function)
         path = reference(function)
         step = self._next_name(getattr(function, "__qualname__", type(function).__name__))
@@ -252,8 +250,8 @@ class Run:
         act = partial(function, *args, **kwargs)
         try:
             if once:
-                step_item = StepItem(self._queue.name, self.id, step, 0, 1)
-                body = in_transaction(self._using, step_item, call, act, self._queue.max_bytes)
+                key = StepKey(self._queue.name, self.id, step, 0, 1)
+                body = in_transaction(self._using, key, call, act, self._queue.max_bytes)
             else:
                 body = encoded(act(), self._queue.max_bytes)
         except (DeclarationError, WrongReply) as error:
@@ -275,9 +273,7 @@ class Run:
 
     # Steps in events of their own
 
-    def _run_in_parallel(
-        self, name: str, calls: "Sequence[partial[Any]]", once: bool, return_exceptions: bool
-    ) -> list[Any]:
+    def _parallel(self, name: str, calls: "Sequence[partial[Any]]", once: bool, return_exceptions: bool) -> list[Any]:
         """Runs the calls in parallel, as events of the flow's queue for steps."""
         payloads = [steps.call_of(call, once) for call in calls]
         self._transactions |= once
@@ -286,12 +282,7 @@ class Run:
 
     @leaving
     def _run_as_events(
-        self,
-        name: str,
-        queue: Queue[Any],
-        payloads: list[Any],
-        types: list[Codec[Any]],
-        return_exceptions: bool,
+        self, name: str, queue: Queue[Any], payloads: list[Any], types: list[Codec[Any]], return_exceptions: bool
     ) -> list[Any]:
         """Publishes an event for each payload, as one step, and returns the results."""
         step, count = self._next_name(name), len(payloads)
@@ -304,14 +295,14 @@ class Run:
         begun = self._checkpoint_of(step, call)
         if not count:
             return []
-        step_items = [StepItem(self._queue.name, self.id, step, item, count) for item in range(1, count + 1)]
-        missing = [step_item for step_item in step_items if (step, step_item.item) not in self._rows]
+        keys = [StepKey(self._queue.name, self.id, step, item, count) for item in range(1, count + 1)]
+        missing = [key for key in keys if (step, key.item) not in self._rows]
         if missing:
             if begun is None:
-                steps.publish(queue, [payloads[step_item.item - 1] for step_item in missing], missing)
+                steps.publish(queue, [payloads[key.item - 1] for key in missing], missing)
                 self._checkpoint(step, StepState.STARTED, call, msgspec.json.encode(count))
-            self._wait(step, lambda: steps.complete(self._results, step_items[0]))
-        rows = [self._rows[step, step_item.item] for step_item in step_items]
+            self._wait(step, lambda: steps.complete(self._results, keys[0]))
+        rows = [self._rows[step, key.item] for key in keys]
         if not return_exceptions:
             for row in rows:
                 if row.state == StepState.FAILED:

@@ -24,13 +24,11 @@ from postroom.wire.reply import WrongReply, encoded
 from .exactly_once import in_transaction
 from .failure import Failure
 from .functions import function_at, reference, result_type, typed
-from .step_item import StepItem, step_item_in
+from .step_key import StepKey, step_key_in
 from .waiting import wake
 
 MAX_ITEMS: Final = 100_000
-
 ITEMS_PER_QUERY: Final = 500
-"""How many item numbers ``complete`` reads in one query."""
 
 
 class Call(Struct, tag="call"):
@@ -51,11 +49,11 @@ def call_of(function: "partial[Any]", once: bool) -> Call:
     return Call(path, list(function.args), function.keywords, once)
 
 
-def publish(queue: Queue[Any], payloads: Sequence[Any], step_items: Sequence[StepItem]) -> None:
-    """Publishes the events of a step."""
+def publish(queue: Queue[Any], payloads: Sequence[Any], keys: Sequence[StepKey]) -> None:
+    """Publishes an event for each item of a step, and retries while the broker is unavailable."""
     messages = [
-        message_of(queue, payload, None, {**headers_of(queue, None), h.STEP: step_item.header()})
-        for payload, step_item in zip(payloads, step_items, strict=True)
+        message_of(queue, payload, None, {**headers_of(queue, None), h.STEP: key.header()})
+        for payload, key in zip(payloads, keys, strict=True)
     ]
 
     def send() -> None:
@@ -73,59 +71,59 @@ def publish(queue: Queue[Any], payloads: Sequence[Any], step_items: Sequence[Ste
 # In the process that runs a step
 
 
-def run(call: Call, using: str | None, step_item: StepItem, max_bytes: int) -> Any:
+def run(call: Call, using: str | None, key: StepKey, max_bytes: int) -> Any:
     """Calls the function of a parallel step, and returns its result."""
     function = function_at(call.function)
     bound = typed(function, call.args, call.kwargs)
     act = partial(function, *bound.args, **bound.kwargs)
     if not call.once:
         return act()
-    return result_type(function).decode(in_transaction(using, step_item, "", act, max_bytes))
+    return result_type(function).decode(in_transaction(using, key, "", act, max_bytes))
 
 
 def store_result(event: Message, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
-    step_item = step_item_in(event.headers)
+    key = step_key_in(event.headers)
     if isinstance(value, Failure):
-        store_failure(step_item, value)
+        store_failure(key, value)
         return
     try:
         body = encoded(value, max_bytes)
     except WrongReply as error:  # to run it again would not help
-        store_failure(step_item, Failure("WrongReply", str(error)))
+        store_failure(key, Failure("WrongReply", str(error)))
     else:
-        _store(step_item, StepState.DONE, body)
+        _store(key, StepState.DONE, body)
 
 
-def store_failure(step_item: StepItem, failure: Failure) -> None:
+def store_failure(key: StepKey, failure: Failure) -> None:
     """Stores an item's final failure, and wakes the flow if no other item is missing."""
-    _store(step_item, StepState.FAILED, msgspec.json.encode(failure))
+    _store(key, StepState.FAILED, msgspec.json.encode(failure))
 
 
-def _store(step_item: StepItem, state: StepState, body: bytes) -> None:
-    stored = retrying_results(step_item.queue)
-    new = stored.finish(step_item.flow, step_item.step, step_item.item, state, "", body)
-    if complete(stored, step_item):
-        wake(stored, step_item.flow, again=not new)
+def _store(key: StepKey, state: StepState, body: bytes) -> None:
+    stored = retrying_results(key.queue)
+    new = stored.finish(key.flow, key.step, key.item, state, "", body)
+    if complete(stored, key):
+        wake(stored, key.flow, again=not new)
 
 
 _first_missing: dict[tuple[str, str, str], int] = {}
 """The first item of each step that was missing at the last check. The next check starts there, and reads few rows."""
 
 
-def complete(stored: Results, step_item: StepItem) -> bool:
+def complete(stored: Results, key: StepKey) -> bool:
     """Returns whether all results of the step are stored."""
-    step = step_item.queue, step_item.flow, step_item.step
+    step = key.queue, key.flow, key.step
     first = _first_missing.get(step, 1)
     limit = 1  # usually the first missing one is still missing, and nothing else need be read
-    while first <= step_item.count:
-        there = stored.items(step_item.flow, step_item.step, first, limit)
+    while first <= key.count:
+        there = stored.items(key.flow, key.step, first, limit)
         together = sum(item == first + number for number, item in enumerate(there))
         first += together
         if together < limit:
             break
         limit = ITEMS_PER_QUERY
-    if first > step_item.count:
+    if first > key.count:
         _first_missing.pop(step, None)
         return True
     if len(_first_missing) > 10_000:

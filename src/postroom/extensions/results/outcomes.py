@@ -37,7 +37,7 @@ def outcome(queue: str, event_id: str) -> Row | None:
 
 
 class KeptResults(Extension):
-    """Applies to workers declared with ``keep_results``."""
+    """The extension for workers declared with ``keep_results``."""
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Stores what the worker returns. Raises PostroomError if there is no table for it."""

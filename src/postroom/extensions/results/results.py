@@ -238,7 +238,6 @@ class Results:
     # Many events
 
     def has_any(self) -> bool:
-        """Returns whether the queue has any rows."""
         return bool(self._rows("SELECT 1 FROM results WHERE queue = %s LIMIT 1", self._queue))
 
     def flows(self, state: FlowState, limit: int) -> list[tuple[str, Row]]:

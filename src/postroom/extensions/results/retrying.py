@@ -17,7 +17,6 @@ T = TypeVar("T")
 RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the worker gives up, and its event goes back to the queue."""
 REQUEUE_DELAY: Final = 10.0
-"""Seconds until that event is retried."""
 
 
 def retry_while_unavailable(act: Callable[[], T]) -> T:

@@ -6,7 +6,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers
 
 
-class StepItem(Struct, frozen=True):
+class StepKey(Struct, frozen=True):
     """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue."""
 
     queue: str
@@ -20,7 +20,7 @@ class StepItem(Struct, frozen=True):
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
 
 
-def step_item_in(headers: Headers) -> StepItem:
+def step_key_in(headers: Headers) -> StepKey:
     """Parses an event's header ``STEP``."""
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
-    return StepItem(queue, flow, step, int(item), int(count))
+    return StepKey(queue, flow, step, int(item), int(count))
