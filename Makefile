@@ -18,18 +18,18 @@ run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example cha
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
 
 test: .venv/.made ## the tests, without their longer forms [JOBS=5]
-	@tests/install_broker.sh
+	@testbed/install_broker.sh
 	@$(PYTEST) -m 'not slow'
 
 test-all: .venv/.made ## the tests and their longer forms, which are marked slow
-	@tests/install_broker.sh
+	@testbed/install_broker.sh
 	@$(PYTEST)
 
 test-brokers: .venv/.made ## the RabbitMQ tests on RabbitMQ 4.0 and 4.3 [as root on Debian]
-	@tests/install_broker.sh
+	@testbed/install_broker.sh
 	@failed=; \
 	for suite in trixie forky; do \
-	    tests/build_broker.sh $$suite .run/brokers/$$suite && \
+	    testbed/build_broker.sh $$suite .run/brokers/$$suite && \
 	    POSTROOM_TEST_BROKER=.run/brokers/$$suite $(PYTEST) -m 'rabbitmq and not slow' || failed=1; \
 	done; test -z "$$failed"
 

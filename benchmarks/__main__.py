@@ -4,7 +4,7 @@ import argparse
 import importlib
 import sys
 
-from tests import postgres
+from testbed import postgres
 
 from . import page
 

@@ -6,11 +6,10 @@ import subprocess
 from contextlib import closing
 from typing import Final
 
-from tests.rabbit import free_ports
-from tests.waiting import STARTING
-
 from benchmarks.scene import ROOT, Scene
 from postroom.live.token import issue
+from testbed.rabbit import free_ports
+from testbed.waiting import STARTING
 
 QUEUE: Final = "message_sender"
 

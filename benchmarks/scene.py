@@ -12,17 +12,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.database import Database, DatabaseServer, sqlite_database
-from tests.mariadb import MariaDB
-from tests.postgres import Postgres
-from tests.rabbit import RabbitNode, kill_group
-from tests.waiting import PATIENCE
-from tests.written import whole_lines
-
 import postroom
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.supervise.orphan_guard import guard
+from testbed.database import Database, DatabaseServer, sqlite_database
+from testbed.mariadb import MariaDB
+from testbed.postgres import Postgres
+from testbed.rabbit import RabbitNode, kill_group
+from testbed.waiting import PATIENCE
+from testbed.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[1]
 PRODUCT = Path(postroom.__file__).parents[1]

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests import mariadb, pgbouncer, postgres, rabbit
-from tests.database import Database, DatabaseServer, sqlite_database
+from testbed import mariadb, pgbouncer, postgres, rabbit
+from testbed.database import Database, DatabaseServer, sqlite_database
 from tests.django_projects import collection
 from tests.project import Project
 
@@ -62,7 +62,7 @@ def rabbit_installed() -> None:
     """The test needs a RabbitMQ server: skipped where there is none, failed where one is promised."""
     if not rabbit.installed():
         if rabbit.DEBIAN is not None:
-            pytest.fail(f"POSTROOM_TEST_BROKER: {rabbit.DEBIAN} holds no RabbitMQ; tests/build_broker.sh makes one")
+            pytest.fail(f"POSTROOM_TEST_BROKER: {rabbit.DEBIAN} holds no RabbitMQ; testbed/build_broker.sh makes one")
         if os.environ.get("CI") == "true":
             pytest.fail("rabbitmq-server is not installed: apt-get install rabbitmq-server")
         pytest.skip("RABBITMQ IS NOT TESTED: rabbitmq-server is not installed (apt-get install rabbitmq-server)")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 CANNOT_MOUNT = 77
 

@@ -10,9 +10,10 @@ from typing import Any
 from postroom.brokers.base import Figures
 from postroom.brokers.connect import connect
 from postroom.wire.message import new_id
-from tests import forked, waiting
+from testbed import waiting
+from testbed.waiting import PATIENCE
+from tests import forked
 from tests.forked import Process
-from tests.waiting import PATIENCE
 
 QUEUES = """
 from dataclasses import dataclass

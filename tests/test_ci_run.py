@@ -42,13 +42,14 @@ class Project:
         for name in (".ci/run", "Makefile"):
             (folder / name).parent.mkdir(exist_ok=True)
             shutil.copy(ROOT / name, folder / name)
-        self.program("tests/install_broker.sh", "exit 0")
+        self.program("testbed/install_broker.sh", "exit 0")
         self.program(".venv/bin/python", f'exec {sys.executable} "$@"')
         for linter in ("ruff", "mypy", "lint-imports"):
             self.program(f".venv/bin/{linter}", "exit 0")
         (folder / "pyproject.toml").write_text(
             "[tool.pytest.ini_options]\naddopts = '-q'\nmarkers = ['slow', 'browser']\n"
         )
+        (folder / "tests").mkdir()
         (folder / "constraints.txt").touch()
         (folder / ".venv/.made").touch()
 

@@ -10,10 +10,10 @@ import psycopg
 import pytest
 from sqlalchemy import create_engine, text
 
-from tests.database import Database, DatabaseServer
-from tests.pgbouncer import PgBouncer
-from tests.postgres import Postgres, Replica
-from tests.waiting import PATIENCE, eventually
+from testbed.database import Database, DatabaseServer
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import Postgres, Replica
+from testbed.waiting import PATIENCE, eventually
 
 PROJECT = Path(__file__).parent / "django" / "project"
 

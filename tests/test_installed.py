@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import PATIENCE, eventually
-from tests.written import whole_lines
+from testbed.waiting import PATIENCE, eventually
+from testbed.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[1]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 ROOT = Path(__file__).parent.parent
 SAMPLES = sorted((ROOT / "tests" / "typing").glob("*.py"))

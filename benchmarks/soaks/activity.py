@@ -12,12 +12,11 @@ from datetime import UTC, date, datetime, timedelta
 from itertools import pairwise
 from typing import Any
 
-from tests.database import Database
-from tests.waiting import STARTING
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, database_of, executors_of, kill, scene, until
 from postroom.wire.message import Message
+from testbed.database import Database
+from testbed.waiting import STARTING
 
 CONSUMERS = 2
 DAYS = 60

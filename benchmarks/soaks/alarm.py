@@ -8,13 +8,12 @@ import signal
 import time
 from collections import Counter
 
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
-
 from benchmarks.apps.alarmed import FAILS
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene, until
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 
 WAITING = 500  # events that are there when the alarm begins
 TIMEOUT = 5.0  # the publish_timeout that nobody has changed

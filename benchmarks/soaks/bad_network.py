@@ -9,13 +9,13 @@ import time
 from collections import Counter
 
 from msgspec import Struct
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene, until
 from postroom.brokers.base import Broker
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 
 HEARTBEAT = 5
 SLACK = 1.0  # seconds in which what was noticed is in the log, on a busy machine

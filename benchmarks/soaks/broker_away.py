@@ -21,15 +21,15 @@ from statistics import quantiles
 from typing import Any
 
 from msgspec import Struct
-from tests.database import Database
-from tests.postgres import Postgres
-from tests.rabbit import free_ports
-from tests.waiting import STARTING
 
 from benchmarks.processes import cpu
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, executors_of, scene, until
 from postroom.wire.message import Message
+from testbed.database import Database
+from testbed.postgres import Postgres
+from testbed.rabbit import free_ports
+from testbed.waiting import STARTING
 
 QUEUES = [f"away-{number}" for number in range(3)]
 TABLE = "CREATE TABLE entries (queue varchar(20) NOT NULL, session varchar(40) NOT NULL, number integer NOT NULL)"

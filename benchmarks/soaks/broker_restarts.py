@@ -11,7 +11,6 @@ import time
 
 import pika
 from msgspec import Struct
-from tests.rabbit import RabbitNode
 
 from benchmarks.fleet import Fleet
 from benchmarks.result import Result, progress
@@ -19,6 +18,7 @@ from benchmarks.scene import Scene, scene, until
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PublishError
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
 
 
 def run(short: bool = False) -> Result:

@@ -7,11 +7,10 @@ each consumer consumes again.
 
 import time
 
-from tests.rabbit import RabbitCluster
-
 from benchmarks.fleet import Fleet
 from benchmarks.result import Result, progress
 from benchmarks.scene import scene
+from testbed.rabbit import RabbitCluster
 
 
 def run(short: bool = False) -> Result:

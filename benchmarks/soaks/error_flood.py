@@ -8,10 +8,9 @@ import json
 import sqlite3
 import subprocess
 
-from tests.waiting import STARTING
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from testbed.waiting import STARTING
 
 PROCESSES = 4
 KINDS = 20

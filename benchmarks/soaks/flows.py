@@ -17,13 +17,13 @@ from contextlib import closing
 from typing import Any
 
 from msgspec import Struct
-from tests.database import Database
-from tests.postgres import Postgres
-from tests.waiting import STARTING
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, database_of, executors_of, kill, kill_and_start, scene, until
 from postroom.brokers.base import Figures, MissingQueue
+from testbed.database import Database
+from testbed.postgres import Postgres
+from testbed.waiting import STARTING
 
 QUEUES = ("imports", "imports.steps", "photos", "photos.steps")
 CONSUMERS = 2

@@ -10,13 +10,12 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.brokers.base import Broker, SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
 
 QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches")
 REFUSED = "workers need real threads, and gevent's monkey.patch_all() has replaced them"

@@ -9,12 +9,11 @@ import time
 from collections import Counter, defaultdict
 from itertools import islice
 
-from tests.waiting import PATIENCE
-
 from benchmarks.apps.limited import Order, calls, orders
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, executors_of, kill, scene, until
 from postroom import configure, queue_json_publish_many
+from testbed.waiting import PATIENCE
 
 CONSUMERS = 4
 RATE = 100

@@ -9,14 +9,13 @@ import random
 import time
 from http.client import HTTPConnection
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
-
 from benchmarks.processes import peak, pss
 from benchmarks.result import Result, progress
 from benchmarks.scene import scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 
 OTHERS = 200
 

@@ -16,9 +16,6 @@ from contextlib import closing, suppress
 from typing import Any, Final
 
 import aiohttp
-from tests.live.client import LiveClient, Reload, Transport
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene
@@ -26,6 +23,9 @@ from postroom import asend_event, configure
 from postroom.errors import BrokerError
 from postroom.live.token import issue
 from postroom.wire.message import new_id
+from testbed.live_client import LiveClient, Reload, Transport
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 
 SECRET: Final = "the secret of a soak that anybody may know"
 TRANSPORTS: Final[tuple[Transport, ...]] = ("websocket", "stream", "poll")

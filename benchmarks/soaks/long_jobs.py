@@ -12,13 +12,12 @@ from collections import Counter
 from collections.abc import Iterator
 from urllib.parse import unquote, urlsplit
 
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.brokers.rabbitmq.subscription import in_hand_limit
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 
 CONSUMERS = 2
 JOBS = 3

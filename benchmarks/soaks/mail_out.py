@@ -10,14 +10,14 @@ import time
 from collections import defaultdict
 
 from aiosmtpd.smtp import Envelope
-from tests.smtp import CUT, SILENT, MailServer
-from tests.waiting import STARTING
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message
+from testbed.smtp import CUT, SILENT, MailServer
+from testbed.waiting import STARTING
 
 QUEUE = "email_bulk"
 REFUSED = "550 5.7.1 we do not want this"

@@ -12,13 +12,12 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final
 
-from tests.live.client import LiveClient, Reload
-from tests.waiting import PATIENCE
-
 from benchmarks.chat import QUEUE, Chat
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, executors_of, kill, scene
 from benchmarks.soaks.live_resume import Proxy, Servers, now_and_then, position
+from testbed.live_client import LiveClient, Reload
+from testbed.waiting import PATIENCE
 
 NOWHERE: Final = 0
 """No channel has this id."""

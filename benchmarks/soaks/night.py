@@ -16,15 +16,15 @@ from typing import Any
 
 import psycopg
 from msgspec import Struct
-from tests.consumer.swallow import Swallower
-from tests.postgres import Postgres
-from tests.proxy import Proxy
-from tests.waiting import PATIENCE
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, kill, scene, until
 from postroom.outbox.connection import write
 from postroom.wire.message import Message, new_id
+from testbed.postgres import Postgres
+from testbed.proxy import Proxy
+from testbed.swallow import Swallower
+from testbed.waiting import PATIENCE
 
 QUEUE = "night"
 ALARM = "low on memory or disk"

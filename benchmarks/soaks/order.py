@@ -9,12 +9,11 @@ import random
 import subprocess
 import time
 
-from tests.waiting import PATIENCE
-
 from benchmarks.apps.ordered import Step, ordered
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, executors_of, kill, scene, until
 from postroom import configure, queue_json_publish_many
+from testbed.waiting import PATIENCE
 
 KEYS = 200
 CONSUMERS = 4

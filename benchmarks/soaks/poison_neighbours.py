@@ -6,13 +6,12 @@ Held if exactly the bad ones are buried, after ``max_crashes``, and every good o
 
 import time
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
 
 HARD = "was killed at its hard time limit"
 

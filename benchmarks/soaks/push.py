@@ -15,11 +15,10 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from tests.push_services import APNS, APNS_SANDBOX, GOOGLE_LOGIN, PushServices, Reply, Request
-from tests.waiting import STARTING
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, executors_of, kill, scene, until
+from testbed.push_services import APNS, APNS_SANDBOX, GOOGLE_LOGIN, PushServices, Reply, Request
+from testbed.waiting import STARTING
 
 CONSUMERS = 2
 QUEUES = ("push", "push_devices")

@@ -7,10 +7,9 @@ import statistics
 import time
 from collections import Counter
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, kill, scene, until
+from testbed.waiting import PATIENCE
 
 CODE = """
 from benchmarks.apps.record import record

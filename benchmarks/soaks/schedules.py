@@ -8,10 +8,9 @@ import random
 import time
 from collections import Counter
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, executors_of, kill, scene, until
+from testbed.waiting import PATIENCE
 
 CONSUMERS = 3
 

@@ -11,14 +11,13 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from tests.rabbit import RabbitNode
-from tests.supervisord import Supervisord
-from tests.waiting import STARTING
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, executors_of, kill, scene, until
 from postroom.brokers.base import Broker
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.supervisord import Supervisord
+from testbed.waiting import STARTING
 
 WORK = 0.02  # seconds that an event takes
 GROUP = "postroom-benchmarks-apps-supervised:*"

@@ -12,10 +12,9 @@ import json
 import subprocess
 import sys
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, kill, scene, until
+from testbed.waiting import PATIENCE
 
 QUEUES = ("tasks.default", "tasks.default.high", "tasks.default.low")
 LONGEST = 600.0  # seconds for each step: pip needs the network, and migrations many writes

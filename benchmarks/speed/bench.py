@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from statistics import median
 
 import msgspec
-from tests.waiting import PATIENCE
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.wake import wake
@@ -17,6 +16,7 @@ from benchmarks.result import progress
 from benchmarks.scene import ROOT, Scene, until
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
 from postroom.runtime.runtime import broker
+from testbed.waiting import PATIENCE
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it
 

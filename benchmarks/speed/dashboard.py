@@ -6,14 +6,13 @@ import sys
 import time
 from typing import Any
 
-from tests.rabbit import RabbitNode
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.brokers.base import Broker, Figures
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_ids
+from testbed.rabbit import RabbitNode
 
 QUEUES = 500
 LETTERS = 100_000

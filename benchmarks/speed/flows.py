@@ -11,9 +11,6 @@ from contextlib import closing, suppress
 from functools import partial
 
 import psycopg
-from tests.postgres import Postgres
-from tests.rabbit import kill_group
-from tests.waiting import PATIENCE
 
 from benchmarks.apps.drain import singles
 from benchmarks.apps.flows import STEPS
@@ -22,6 +19,9 @@ from benchmarks.result import Result
 from benchmarks.scene import executors_of, scene, until
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures, Medians, rounds
 from postroom import queue_json_publish_many
+from testbed.postgres import Postgres
+from testbed.rabbit import kill_group
+from testbed.waiting import PATIENCE
 
 MOST_SECONDS = 75
 FLOWS, THEIR_SEQUENCES, THEIR_PARALLELS = 100, 40, 10  # some seconds' work for each

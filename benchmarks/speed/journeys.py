@@ -7,10 +7,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, executors_of, scene, until
+from testbed.waiting import PATIENCE
 
 TRACED = f"{ROOT}/benchmarks/tracing:{ROOT}/src:{ROOT}"
 Calls = list[tuple[str, str]]

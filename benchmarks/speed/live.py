@@ -12,9 +12,6 @@ import time
 from collections.abc import Callable
 from urllib.request import urlopen
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
-
 from benchmarks.processes import pss
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
@@ -22,6 +19,8 @@ from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
 from postroom.live.send import EVENTS, TO
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 
 SOME, MANY = 2000, 10_000  # clients
 BROADCASTS = 200  # events to all, published together

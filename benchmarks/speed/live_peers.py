@@ -16,9 +16,6 @@ from collections.abc import Callable
 from http.client import HTTPConnection
 from pathlib import Path
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
-
 from benchmarks.processes import pss
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, scene, until
@@ -27,6 +24,8 @@ from benchmarks.speed.bench import PEERS_PYTHON
 from postroom import configure
 from postroom.live.send import EVENTS, TO
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 
 CLIENTS = 2000
 EVENTS_TOGETHER = 20

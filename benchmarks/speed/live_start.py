@@ -6,9 +6,6 @@ import time
 from urllib.error import URLError
 from urllib.request import Request, urlopen
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
-
 from benchmarks.result import Result, progress
 from benchmarks.scene import kill, scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
@@ -18,6 +15,8 @@ from postroom.live.send import EVENTS, TO
 from postroom.live.token import issue
 from postroom.live.window import position_of
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 
 EVENT = b'{"type":"message","id":12345,"channel":3,"author":"Ada","text":"%s"}' % (b"x" * 100)
 

@@ -13,14 +13,14 @@ from contextlib import ExitStack
 from functools import partial
 
 from msgspec import Struct
-from tests.database import Database, sqlite_database
-from tests.postgres import Postgres
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.till.queues import once_batches, once_singles, own_batches, own_singles
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom import Queue, configure, queue_json_publish_many
+from testbed.database import Database, sqlite_database
+from testbed.postgres import Postgres
 
 ROUNDS = 5
 PUBLISHES = 200

@@ -12,9 +12,6 @@ from typing import Any
 
 import msgspec
 import psycopg
-from tests.postgres import Postgres
-from tests.rabbit import kill_group
-from tests.waiting import PATIENCE
 
 from benchmarks.apps.count import Visit, visit
 from benchmarks.apps.drain import singles
@@ -25,6 +22,9 @@ from benchmarks.speed.bench import MOST_DRAINED, PEERS_PYTHON, Bench, Figures, S
 from postroom import Queue, queue_json_publish_many
 from postroom.brokers.base import Delivery, Session
 from postroom.wire.message import new_id
+from testbed.postgres import Postgres
+from testbed.rabbit import kill_group
+from testbed.waiting import PATIENCE
 
 PAGE = 500
 """Rows that one bare DELETE deletes."""

@@ -2,14 +2,13 @@
 
 import contextlib
 
-from tests.rabbit import kill_group
-
 from benchmarks.apps.drain import singles
 from benchmarks.peers import ENVIRONMENT, WORKERS
 from benchmarks.scene import Scene
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures
 from benchmarks.speed.c_client import CClient
 from postroom.brokers.base import MissingQueue
+from testbed.rabbit import kill_group
 
 WORK_MICROSECONDS = 120
 

@@ -13,15 +13,15 @@ import time
 from typing import Any
 
 from playwright.sync_api import Page, sync_playwright
-from tests.live.client import LiveClient
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, STARTING
 
 from benchmarks.chat import QUEUE, Chat
 from benchmarks.processes import cpu
 from benchmarks.result import Result, progress
 from benchmarks.scene import executors_of, scene
 from benchmarks.soaks.live_resume import position, serving
+from testbed.live_client import LiveClient
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, STARTING
 
 EACH = 50  # messages of a person, which the live server accepts at once
 

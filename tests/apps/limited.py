@@ -3,7 +3,7 @@
 import threading
 
 from postroom import Queue, assign_queue
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 from .acts import Act, act, note
 

@@ -1,6 +1,7 @@
 """Single rounds of the soak chaos. Many of them: ``make soak CASE=chaos``."""
 
 import pytest
+
 from benchmarks.soaks.chaos.faults import FAULTS
 from benchmarks.soaks.chaos.soak import plan_of, run
 from benchmarks.soaks.chaos.workloads import WORKLOADS

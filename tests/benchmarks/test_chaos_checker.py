@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+
 from benchmarks.soaks.chaos import report
 from benchmarks.soaks.chaos.checker import check
 from benchmarks.soaks.chaos.history import (

@@ -1,6 +1,7 @@
 """The benchmark of the dashboard in its short form. The long one: ``make bench CASE=dashboard``."""
 
 import pytest
+
 from benchmarks.speed import dashboard
 
 

@@ -4,6 +4,7 @@ import importlib
 from types import ModuleType
 
 import pytest
+
 from benchmarks.__main__ import DATABASES, ON_EACH_BROKER, ON_SERVERS
 from benchmarks.__main__ import SOAKS as ALL_SOAKS
 from benchmarks.result import Result

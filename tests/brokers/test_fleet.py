@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.test_rabbitmq import Recorder
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode, free_ports
 
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError, NotPublished
 from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode, free_ports
+from tests.brokers.test_rabbitmq import Recorder
 
 
 class Door:

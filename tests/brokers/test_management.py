@@ -9,9 +9,6 @@ from pathlib import Path
 
 import pika
 import pytest
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.brokers.connect import connect
@@ -19,6 +16,9 @@ from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.errors import SettingsError
 from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
 from tests import forked
 
 pytestmark = pytest.mark.rabbitmq

@@ -2,11 +2,10 @@
 
 import asyncio
 
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import ids, message, messages
-
 from postroom.brokers.memory import MemoryBroker
 from postroom.wire.message import Message
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, messages
 
 
 def test_brokers_of_one_url_share_their_queues() -> None:

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.rabbit import RabbitNode
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
@@ -13,6 +12,7 @@ from postroom.errors import SettingsError
 from postroom.runtime.runtime import override, settings
 from postroom.url import in_namespace
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
 
 
 @pytest.fixture

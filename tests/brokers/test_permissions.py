@@ -12,12 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.brokers.test_rabbitmq_order import ready_in_shards
-from tests.consumer.stage import ROOT, Stage
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.base import CANCELLED, Broker, SweepAction
 from postroom.brokers.connect import connect
@@ -31,7 +25,13 @@ from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, 
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from postroom.wire.reply import Reply
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
 from tests import forked
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.test_rabbitmq import Recorder, consuming
+from tests.brokers.test_rabbitmq_order import ready_in_shards
+from tests.consumer.stage import ROOT, Stage
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -8,9 +8,10 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.rabbitmq
 

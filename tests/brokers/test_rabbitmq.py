@@ -18,10 +18,6 @@ from typing import Any
 
 import pika
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.rabbit import RabbitNode, free_ports
-from tests.waiting import PATIENCE, STARTING
-from tests.waiting import eventually as wait
 
 from postroom.brokers.base import Delivery, SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
@@ -32,6 +28,10 @@ from postroom.brokers.rabbitmq.subscription import Acks
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
 from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message, new_id
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.waiting import PATIENCE, STARTING
+from testbed.waiting import eventually as wait
+from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
 

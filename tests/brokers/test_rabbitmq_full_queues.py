@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq import delays, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
 
 pytestmark = pytest.mark.rabbitmq
 

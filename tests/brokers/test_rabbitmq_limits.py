@@ -8,9 +8,6 @@ from contextlib import contextmanager
 
 import pika
 import pytest
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
@@ -18,6 +15,9 @@ from postroom.errors import NotPublished
 from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message, new_id
 from postroom.wire.reply import Reply, of_error
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.test_rabbitmq import Recorder, consuming
 
 pytestmark = pytest.mark.rabbitmq
 

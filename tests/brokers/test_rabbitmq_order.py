@@ -5,11 +5,6 @@ from collections.abc import Iterator
 
 import pika
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import new_queue
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq import control, topology
 from postroom.brokers.rabbitmq.amqp.connection import Connection
@@ -18,6 +13,11 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.rabbitmq.shards import Shard
 from postroom.wire.headers import KEY, LIMIT_KEY, URGENT
 from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import new_queue
 
 pytestmark = pytest.mark.rabbitmq
 

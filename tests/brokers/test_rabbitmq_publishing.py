@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.proxy import Proxy, Way
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.rabbitmq import sender
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NotPublished, PublishUnknown
 from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy, Way
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
 
 pytestmark = pytest.mark.rabbitmq
 numbers = itertools.count()

@@ -11,17 +11,17 @@ from typing import Any
 
 import pika
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import message, new_queue
-from tests.consumer.stage import Stage
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NoReply, NotPublished
 from postroom.wire import headers as h
 from postroom.wire.reply import Reply
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import message, new_queue
+from tests.consumer.stage import Stage
 
 pytestmark = pytest.mark.rabbitmq
 

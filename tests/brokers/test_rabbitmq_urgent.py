@@ -4,14 +4,14 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import ids, message, messages, new_queue
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq import control, subscription, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.wire.headers import URGENT
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, messages, new_queue
 
 pytestmark = pytest.mark.rabbitmq
 

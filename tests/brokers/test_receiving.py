@@ -16,8 +16,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pika import frame, spec
 from pika.channel import ContentFrameAssembler
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.rabbit import RabbitNode
 
 from postroom.brokers.rabbitmq import messages
 from postroom.brokers.rabbitmq.amqp.frames import Decoder, Delivered, Malformed, Receiver
@@ -26,6 +24,8 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.policy.verdict import Moment, buried
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from tests.brokers.test_rabbitmq import Recorder, consuming
 
 CLOSE_CONNECTIONS = '[rabbit_networking:close_connection(Pid, "") || Pid <- rabbit_networking:connections()]'
 CHANNELS = (1, 2, 3, 700)

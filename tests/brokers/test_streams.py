@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.brokers.conformance.site import new_queue
-from tests.brokers.conformance.test_promises_streams import messages, read
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.proxy import Proxy
-from tests.rabbit import RabbitCluster, RabbitNode
-from tests.waiting import PATIENCE
 
 from postroom.brokers.base import CANCELLED, Broker, StreamChanged
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq.amqp.connection import Channel, ChannelClosed
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitCluster, RabbitNode
+from testbed.waiting import PATIENCE
+from tests.brokers.conformance.site import new_queue
+from tests.brokers.conformance.test_promises_streams import messages, read
+from tests.brokers.test_rabbitmq import Recorder, consuming
 
 
 async def replaced(broker: Broker, name: str, replace: Callable[[], Awaitable[None]], then: int = 3) -> None:

@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode, free_ports
-from tests.waiting import PATIENCE, STARTING, eventually
 
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.waiting import PATIENCE, STARTING, eventually
+from tests.brokers.test_rabbitmq import Recorder, consuming
 
 pytestmark = [
     pytest.mark.rabbitmq,

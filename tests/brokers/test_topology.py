@@ -10,15 +10,16 @@ from typing import Any
 
 import pika
 import pytest
-from tests.consumer.stage import Stage
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.errors import NotPublished
 from postroom.wire.message import Message, new_id
-from tests import forked, rabbit
+from testbed import rabbit
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests import forked
+from tests.consumer.stage import Stage
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -8,9 +8,6 @@ from typing import Any
 
 import pika
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Connection
@@ -22,6 +19,9 @@ from postroom.operate.run_checks import declared_bounds, of_queues
 from postroom.queues.queue import Queue
 from postroom.runtime import runtime
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
 

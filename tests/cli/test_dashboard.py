@@ -11,10 +11,10 @@ import pytest
 from playwright.sync_api import Browser, BrowserContext, Page
 
 from postroom.wire import headers as h
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
 from tests.operate.test_flows import write_flows
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
 
 Axe = pytest.importorskip(
     "axe_playwright_python.sync_playwright", reason="ACCESSIBILITY IS NOT TESTED: axe-playwright-python is missing"

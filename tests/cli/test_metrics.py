@@ -20,10 +20,10 @@ from postroom.operate import prometheus
 from postroom.operate.run_checks import Status
 from postroom.policy.checks import CheckState, Level
 from postroom.wire.message import Message
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
 from tests import forked
 from tests.consumer.stage import ROOT, Stage
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed.waiting import eventually
 from tests.project import Project
-from tests.waiting import eventually
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ from postroom.errors import SettingsError
 from postroom.settings import Settings
 from postroom.url import masked, split
 from postroom.wire.message import Message, new_id
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 
 PASSWORDS = [
     *(f"Zq7x{mark}Wk9v{mark}Jm4t" for mark in "/#?[]@:%&=+, '\"\\|;<>{}\t\n"),

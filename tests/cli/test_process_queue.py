@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
+from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
-from tests.waiting import PATIENCE
 
 GOOD = '{"email":"ada@example.com","team":7}\n'
 BAD = '{"email":"ada@example.com","team":13}\n'

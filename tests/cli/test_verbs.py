@@ -11,8 +11,8 @@ import pytest
 from postroom.brokers.connect import connect
 from postroom.wire.headers import DIED, PUT_OFF, REASON
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
-from tests.waiting import PATIENCE
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
 TEAM_13 = '{"email":"ada@example.com","team":13}'

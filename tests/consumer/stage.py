@@ -15,9 +15,9 @@ from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Message, new_id
+from testbed.waiting import PATIENCE, eventually
+from testbed.written import whole_lines
 from tests.forked import Process
-from tests.waiting import PATIENCE, eventually
-from tests.written import whole_lines
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -10,8 +10,8 @@ import pytest
 
 from postroom.wire import headers as h
 from postroom.wire.message import new_id
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children, kill
-from tests.waiting import PATIENCE
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from postroom import EventStatus, Progress, Queue, aevent_status, assign_queue, event_status, queue_json_publish
 from postroom.runtime import runtime
 from postroom.runtime.runtime import override
+from testbed.rabbit import RabbitNode
 from tests.consumer.stage import Stage
-from tests.rabbit import RabbitNode
 
 APP = "tests.apps.kept"
 

@@ -4,8 +4,8 @@ import itertools
 import json
 from pathlib import Path
 
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children
-from tests.waiting import PATIENCE
 
 TAKES = 0.7  # seconds that tests.apps.slow_start takes to import
 

@@ -9,8 +9,8 @@ from postroom.operate import run_checks
 from postroom.operate.listing import listing
 from postroom.policy.checks import Bounds, CheckState
 from postroom.wire import headers as h
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, kill
-from tests.waiting import PATIENCE
 
 
 def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:

@@ -3,8 +3,8 @@
 import os
 import signal
 
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, alive, children, kill
-from tests.waiting import PATIENCE
 
 APP = "tests.apps.buried"
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from postroom.wire import headers as h
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children, kill
-from tests.waiting import PATIENCE
 
 APP = "tests.apps.ordered"
 QUEUES = ("ordered", "ordered_threads")

@@ -5,9 +5,9 @@ import signal
 import pytest
 
 from postroom.wire import headers as h
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children
 from tests.forked import Process
-from tests.waiting import PATIENCE
 
 QUEUES = ("sound", "mail", "sms", "letters")
 APP = "tests.apps.brittle_ones"

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from postroom.wire import headers as h
+from testbed.postgres import Postgres, Replica
+from testbed.proxy import Proxy
 from tests.brokers.conformance.site import new_queue
 from tests.consumer.stage import Stage, alive
-from tests.postgres import Postgres, Replica
-from tests.proxy import Proxy
 
 pytestmark = pytest.mark.postgres
 

@@ -6,8 +6,8 @@ from postroom.policy.report import Running
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
-from tests.waiting import PATIENCE
 
 
 def running(stage: Stage, queue: str) -> list[Running]:

@@ -11,11 +11,11 @@ import pytest
 
 from postroom.wire import headers as h
 from postroom.wire.message import Header
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, alive, children, kill
 from tests.consumer.test_limits import publish_pages
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -21,10 +21,10 @@ from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
 from postroom.runtime import runtime
 from postroom.runtime.runtime import override
 from postroom.wire import headers as h
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children
 from tests.forked import Process
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
 
 QUEUES = ("asks", "asks_class", "asks_async", "asks_batch", "asks_on")
 APP = "tests.apps.answers"

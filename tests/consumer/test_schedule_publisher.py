@@ -10,8 +10,8 @@ import pytest
 from postroom.brokers.memory import MemoryBroker
 from postroom.consumer.schedule_publisher import ScheduledQueue
 from postroom.queues.schedule_times import Schedule
+from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
-from tests.waiting import PATIENCE
 
 
 class Faulty(MemoryBroker):

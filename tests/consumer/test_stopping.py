@@ -7,8 +7,8 @@ import time
 import pytest
 
 from postroom.executor.protocol import PROTOCOL
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import ROOT, Stage, alive, children
-from tests.waiting import PATIENCE
 
 GRACE = 8.0
 """Seconds that who is told nothing else gives."""

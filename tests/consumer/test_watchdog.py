@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.swallow import Swallower
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
-from tests.consumer.swallow import Swallower
-from tests.rabbit import RabbitNode, free_ports
-from tests.waiting import PATIENCE
 
 ANEW = "none has come here for a minute: subscribing again"
 ENDS = "this consumer ends with status 1"

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+
 from tests.django.test_project import Site
 
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from tests.database import Database
 
+from testbed.database import Database
 from tests import forked
 
 PROJECT = Path(__file__).parent / "project"

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.database import Database
-from tests.django.test_outbox import AWAY, HEAD
-from tests.django.test_project import PROJECT, Site
-from tests.drivers import named
-from tests.pgbouncer import PgBouncer
-from tests.postgres import Postgres
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from testbed.database import Database
+from testbed.drivers import named
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import Postgres
+from testbed.waiting import eventually
+from tests.django.test_outbox import AWAY, HEAD
+from tests.django.test_project import PROJECT, Site
 
 pytestmark = [
     pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),

@@ -5,11 +5,12 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.database import Database
+
+from testbed.database import Database
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import OWNER, Postgres
 from tests.django.test_database_broker import Shop, migrated_database, pytestmark, shop
 from tests.django.test_project import PROJECT
-from tests.pgbouncer import PgBouncer
-from tests.postgres import OWNER, Postgres
 
 __all__ = ["migrated_database", "pytestmark", "shop"]
 

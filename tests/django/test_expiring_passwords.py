@@ -7,14 +7,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.django.test_database_broker import Shop
-from tests.django.test_project import PROJECT
-from tests.drivers import named
-from tests.postgres import OWNER, Postgres
-from tests.waiting import eventually
 
 from postroom.brokers.connect import connect
 from postroom.errors import BrokerError
+from testbed.drivers import named
+from testbed.postgres import OWNER, Postgres
+from testbed.waiting import eventually
+from tests.django.test_database_broker import Shop
+from tests.django.test_project import PROJECT
 
 pytestmark = [
     pytest.mark.skipif(named("postgres") != "psycopg", reason="Django would use psycopg, which the broker needs"),

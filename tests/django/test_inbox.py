@@ -14,15 +14,15 @@ from typing import Any
 
 import pika
 import pytest
-from tests.database import Database, sqlite_database
-from tests.django.test_project import PROJECT, Site
-from tests.forked import Process
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE, eventually
-from tests.written import whole_lines
 
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message
+from testbed.database import Database, sqlite_database
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
+from testbed.written import whole_lines
+from tests.django.test_project import PROJECT, Site
+from tests.forked import Process
 
 
 class Shop(Site):

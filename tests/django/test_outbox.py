@@ -11,14 +11,14 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.containers import in_container
-from tests.database import Database
-from tests.django.test_project import PROJECT, Site
-from tests.rabbit import RabbitNode
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from testbed.database import Database
+from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests.containers import in_container
+from tests.django.test_project import PROJECT, Site
 
 HEAD = """
 import django, os, signal, sys, threading

@@ -16,13 +16,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
-from tests.django_projects.projects import GUESTS, pytest_options
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, eventually
 from tests import forked
+from tests.django_projects.projects import GUESTS, pytest_options
 
 PROJECT = Path(__file__).parent / "project"
 NOTHING: Mapping[str, str] = {}

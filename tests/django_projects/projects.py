@@ -15,8 +15,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from tests.database import DatabaseServer
-from tests.waiting import PATIENCE
+from testbed.database import DatabaseServer
+from testbed.waiting import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 CHILD = Path(__file__).with_name("child.py")

@@ -71,7 +71,8 @@ def test_long(): assert False
 def test_each_test_reports_its_own_result(tmp_path: Path) -> None:
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     others = shutil.ignore_patterns("check_*.py", "__pycache__")
-    shutil.copytree(ROOT / "tests", tmp_path / "tests", ignore=others)
+    for folder in ("testbed", "tests"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=others)
     checks = "tests/django/project/checks"
     (tmp_path / checks / "check_it.py").write_text(CHECKS)
     (tmp_path / checks / "check_broken.py").write_text("import nothing_of_that_name")

@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 from .pages import Block
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, expect
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, answers, eventually
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, answers, eventually
 
 from .pages import ROOT, steps
 from .story import Story

@@ -7,8 +7,8 @@ import django
 import pytest
 from msgspec import structs
 
-from tests.postgres import OWNER, Postgres
-from tests.rabbit import RabbitNode
+from testbed.postgres import OWNER, Postgres
+from testbed.rabbit import RabbitNode
 
 from .pages import ROOT, blocks, name, pages, steps
 from .story import Story

@@ -10,9 +10,9 @@ from typing import Any
 
 from playwright.sync_api import Browser, Page, expect
 
-from tests.push_services import PushServices
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, answers, eventually
+from testbed.push_services import PushServices
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, answers, eventually
 
 from .pages import ROOT, steps
 from .story import Story

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import PATIENCE, eventually
+from testbed.waiting import PATIENCE, eventually
 
 CHAT = Path(__file__).parents[2] / "examples" / "chat"
 

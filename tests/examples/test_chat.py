@@ -17,10 +17,10 @@ from urllib.request import HTTPCookieProcessor, build_opener
 
 import pytest
 
+from testbed.postgres import Postgres
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.waiting import PATIENCE, eventually
 from tests.examples.conftest import Run
-from tests.postgres import Postgres
-from tests.rabbit import RabbitNode, free_ports
-from tests.waiting import PATIENCE, eventually
 
 CHAT = Path(__file__).parents[2] / "examples" / "chat"
 

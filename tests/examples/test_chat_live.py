@@ -11,10 +11,10 @@ from playwright.sync_api import Browser, Page, expect
 
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message, new_id
+from testbed.push_services import PushServices
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, eventually
 from tests.examples.conftest import Run
-from tests.push_services import PushServices
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, eventually
 
 expect.set_options(timeout=PATIENCE * 1000)
 

@@ -3,9 +3,9 @@
 import subprocess
 from pathlib import Path
 
+from testbed.waiting import PATIENCE
 from tests import forked
 from tests.django_projects.projects import CHAT, environment
-from tests.waiting import PATIENCE
 
 test_chat = CHAT
 """Each test in ``examples/chat/tests`` is collected below this name."""

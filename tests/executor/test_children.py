@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from postroom.executor.report import peak
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children
-from tests.waiting import PATIENCE
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="only Linux tells what a process has inherited")

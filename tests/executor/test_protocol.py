@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from postroom.executor.protocol import READ_AT_ONCE, Frames, Start, StartFailed, Up, frame, new_scoreboard_file
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 
 def test_an_executor_refuses_a_consumer_of_another_version():

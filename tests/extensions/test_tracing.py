@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from testbed.waiting import PATIENCE
+from testbed.written import whole_lines
 from tests.consumer.stage import Stage
-from tests.waiting import PATIENCE
-from tests.written import whole_lines
 
 
 @pytest.fixture

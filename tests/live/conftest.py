@@ -14,8 +14,8 @@ from postroom.live.server import LiveServer
 from postroom.live.token import issue
 from postroom.runtime import runtime
 from postroom.wire.message import new_id
-from tests.rabbit import RabbitNode, free_ports
-from tests.waiting import PATIENCE
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.waiting import PATIENCE
 
 SECRET = "a secret of at least 32 characters"
 ELSEWHERE = "https://allowed.example.com"

@@ -15,8 +15,8 @@ from postroom.live.token import own_audience
 from postroom.live.window import position_of
 from postroom.runtime import runtime
 from postroom.wire.headers import CANCELS
+from testbed.waiting import PATIENCE
 from tests.live.conftest import Server, token
-from tests.waiting import PATIENCE
 
 PAGE = """
 <!doctype html><title>0</title><script type="module">

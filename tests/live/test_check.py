@@ -6,9 +6,9 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+from testbed.rabbit import free_ports
 from tests import forked
 from tests.live.conftest import Server
-from tests.rabbit import free_ports
 
 
 def check(*places: object) -> tuple[int, str]:

@@ -33,9 +33,9 @@ from postroom.runtime import runtime
 from postroom.testing.room import Room
 from postroom.wire.headers import CANCELS
 from postroom.wire.message import Message
-from tests.live.client import LiveClient
+from testbed.live_client import LiveClient
+from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import Server, token
-from tests.waiting import PATIENCE, eventually
 
 Start = Callable[..., Server]
 Answers = tuple[int, str]

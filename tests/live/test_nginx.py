@@ -14,12 +14,12 @@ import pytest
 import trustme
 
 from postroom import asend_event
+from testbed.live_client import LiveClient
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, eventually
 from tests.docs.pages import ROOT, blocks
-from tests.live.client import LiveClient
 from tests.live.conftest import Server, token
 from tests.live.test_server import TRANSPORTS, position, take
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, eventually
 
 
 @pytest.fixture

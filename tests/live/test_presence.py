@@ -8,7 +8,7 @@ import pytest
 from postroom import Queue
 from postroom.live import presence
 from postroom.runtime import runtime
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 
 def test_who_stays_connected_is_reported_again(postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:

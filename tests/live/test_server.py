@@ -14,9 +14,9 @@ from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
 from postroom.publish.publish import deliver
 from postroom.wire.message import Message, new_id
-from tests.live.client import LiveClient, Reload, Transport, Unauthorized
+from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
+from testbed.waiting import PATIENCE
 from tests.live.conftest import ELSEWHERE, SECRET, Server, token
-from tests.waiting import PATIENCE
 
 Start = Callable[..., Server]
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")

@@ -16,11 +16,11 @@ from postroom.errors import BrokerError
 from postroom.live.send import EVENTS
 from postroom.runtime import runtime
 from postroom.wire.message import new_id
-from tests.live.client import LiveClient, Reload, Transport
+from testbed.live_client import LiveClient, Reload, Transport
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitCluster, RabbitNode
+from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import Server, token
-from tests.proxy import Proxy
-from tests.rabbit import RabbitCluster, RabbitNode
-from tests.waiting import PATIENCE, eventually
 
 TRANSPORTS: tuple[Transport, ...] = ("websocket", "stream", "poll")
 

@@ -18,9 +18,9 @@ from postroom.operate.alerts import QUIET, Incident, compare, send_alert
 from postroom.operate.run_checks import Status
 from postroom.policy.checks import CheckState, Level
 from postroom.runtime.runtime import settings
+from testbed.smtp import MailServer
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import ROOT, Stage
-from tests.smtp import MailServer
-from tests.waiting import PATIENCE
 
 HASTY = """
 import sys

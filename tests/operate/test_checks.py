@@ -20,10 +20,10 @@ from postroom.cli.explain import paragraph
 from postroom.policy.checks import CheckState
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
 from tests.forked import Process
 from tests.project import Project, Result, eventually
-from tests.rabbit import RabbitNode
-from tests.waiting import PATIENCE
 
 PLUGIN = re.compile(
     r"^POSTROOM (CONSUMERS|QUEUES|WORKER|OUTBOX) (OK|WARNING|CRITICAL|UNKNOWN) - [^|\n]+"

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from postroom.cli.explain import paragraph
+from testbed.supervisord import Supervisord
+from testbed.waiting import PATIENCE, eventually
 from tests.consumer.stage import children
 from tests.forked import Process
 from tests.project import Project
-from tests.supervisord import Supervisord
-from tests.waiting import PATIENCE, eventually
 
 OUTPUTS = ("supervisor", "systemd", "cron", "nagios", "prometheus")
 MORE = """

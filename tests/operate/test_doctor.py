@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
-from tests.waiting import PATIENCE
 
 TEAM_7 = '{"email":"ada@example.com","team":7}'
 

@@ -16,8 +16,8 @@ from postroom.errors import NotPublished
 from postroom.operate.history import History
 from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message, new_id
+from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
-from tests.waiting import PATIENCE
 
 
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])

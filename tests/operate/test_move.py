@@ -16,10 +16,10 @@ from postroom.operate.move import move
 from postroom.runtime import runtime
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import messages
 from tests.project import Project
-from tests.waiting import PATIENCE, eventually
 
 WAYS = [
     ("sqlite", "sqlite"),

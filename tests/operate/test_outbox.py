@@ -12,10 +12,10 @@ import pytest
 
 from postroom.outbox.connection import write
 from postroom.wire.message import Message, new_id
+from testbed.supervisord import Supervisord
+from testbed.waiting import PATIENCE
+from testbed.waiting import eventually as awaited
 from tests.project import Project, Result, eventually
-from tests.supervisord import Supervisord
-from tests.waiting import PATIENCE
-from tests.waiting import eventually as awaited
 
 from .test_checks import check
 from .test_deploy import nagios_folder

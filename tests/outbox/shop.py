@@ -11,9 +11,10 @@ from pathlib import Path
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message
-from tests import drivers, forked
-from tests.database import Database
-from tests.waiting import PATIENCE
+from testbed import drivers
+from testbed.database import Database
+from testbed.waiting import PATIENCE
+from tests import forked
 
 PACKAGE = """
 from postroom import Queue, configure

@@ -9,7 +9,7 @@ from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
 from postroom.relay.drain import drain
 from postroom.runtime import runtime
-from tests import database as databases
+from testbed import database as databases
 
 ROWS = 20_000
 

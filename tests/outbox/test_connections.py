@@ -22,7 +22,7 @@ from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.dialect import Dialect
 from postroom.runtime import runtime
 from postroom.testing.room import Room
-from tests.database import Database
+from testbed.database import Database
 
 from .shop import Shop
 

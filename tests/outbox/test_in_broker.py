@@ -17,9 +17,9 @@ from postroom import Queue, configure, queue_json_publish, queue_json_publish_ma
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, OutboxError
 from postroom.runtime import runtime
-from tests.database import Database
-from tests.postgres import Postgres
-from tests.waiting import PATIENCE
+from testbed.database import Database
+from testbed.postgres import Postgres
+from testbed.waiting import PATIENCE
 
 from .test_connections import doors
 

@@ -14,8 +14,8 @@ import pytest
 from postroom import Queue, cancel_event, configure, queue_json_publish, queue_json_publish_many
 from postroom.brokers.base import Broker
 from postroom.runtime import runtime
-from tests.database import Database
-from tests.waiting import PATIENCE, eventually
+from testbed.database import Database
+from testbed.waiting import PATIENCE, eventually
 
 from .test_connections import doors
 from .test_in_broker import broker, jobs, pytestmark, waiting
@@ -53,7 +53,7 @@ def trial(run: Run, name: str) -> None:
 CANCEL_A_FLOW = """
 import app
 from postroom import cancel_event, event_status, queue_json_publish
-from tests.waiting import eventually
+from testbed.waiting import eventually
 event = queue_json_publish("trials", "ada")
 eventually(lambda: event_status("trials", event).state == "waiting")
 with app.connect() as connection:

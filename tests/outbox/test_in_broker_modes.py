@@ -15,8 +15,8 @@ from postroom.brokers.base import Broker
 from postroom.errors import OutboxError
 from postroom.outbox.dialect import schema
 from postroom.runtime import runtime
-from tests.database import Database
-from tests.postgres import Postgres
+from testbed.database import Database
+from testbed.postgres import Postgres
 
 from .test_in_broker import broker, jobs, pytestmark, waiting
 

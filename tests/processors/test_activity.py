@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from postroom.brokers.connect import connect
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 SITE = """
 import django

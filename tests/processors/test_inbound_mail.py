@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from postroom.brokers.connect import connect
-from tests.postfix import postfix
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, eventually
+from testbed.postfix import postfix
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "how-to" / "inbound-mail.md"

@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 
 from postroom.brokers.connect import connect
+from testbed.waiting import PATIENCE
 from tests import forked
 from tests.django_projects.projects import PROCESSORS, environment
 from tests.project import eventually
-from tests.waiting import PATIENCE
 
 PROJECT = PROCESSORS.folder
 

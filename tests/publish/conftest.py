@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from postroom.runtime import runtime
-from tests.postgres import Postgres
-from tests.rabbit import RabbitNode
+from testbed.postgres import Postgres
+from testbed.rabbit import RabbitNode
 
 
 @pytest.fixture(autouse=True)

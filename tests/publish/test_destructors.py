@@ -11,10 +11,10 @@ from pathlib import Path
 from postroom import Queue, configure, queue_json_publish
 from postroom.errors import PublishUnknown
 from postroom.runtime.runtime import broker
+from testbed.waiting import eventually
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids
 from tests.publish.conftest import Place
-from tests.waiting import eventually
 
 
 def test_destructors_publish(place: Place) -> None:

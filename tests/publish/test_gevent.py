@@ -14,11 +14,11 @@ import pytest
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.wire.reply import Reply
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids
 from tests.publish.conftest import Place
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, eventually
 
 Get = Callable[[str], object]
 

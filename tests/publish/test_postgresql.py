@@ -13,12 +13,12 @@ import pytest
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import NotPublished, PublishError, PublishUnknown
+from testbed.database import Database
+from testbed.postgres import Postgres
+from testbed.waiting import PATIENCE
 from tests import forked
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids, message, messages
-from tests.database import Database
-from tests.postgres import Postgres
-from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.postgres
 

@@ -10,7 +10,7 @@ from postroom.errors import UnknownQueue
 from postroom.queues import discovery, registry
 from postroom.queues.queue import Queue
 from postroom.runtime import runtime
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
 from postroom.relay import sources
 from postroom.runtime import runtime
-from tests.database import Database as Server
+from testbed.database import Database as Server
 
 URL = "memory://drain"
 

@@ -21,9 +21,9 @@ from postroom.outbox.database import Database
 from postroom.relay import background_relay
 from postroom.relay.background_relay import BackgroundRelay
 from postroom.wire.message import Message, new_id
+from testbed.database import Database as Server
+from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.fork import in_fork
-from tests.database import Database as Server
-from tests.waiting import PATIENCE, eventually
 
 from .conftest import opened
 

@@ -14,8 +14,8 @@ from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
 from postroom.relay.drain import drain
 from postroom.wire.message import Message
-from tests.database import Database as Server
-from tests.waiting import eventually
+from testbed.database import Database as Server
+from testbed.waiting import eventually
 
 from .conftest import URL, opened
 

@@ -15,9 +15,9 @@ from postroom.errors import NotPublished, OutboxError
 from postroom.outbox.database import Database
 from postroom.relay import relay
 from postroom.relay.sources import Source
-from tests.database import Database as Server
-from tests.database import DatabaseServer
-from tests.waiting import PATIENCE, eventually
+from testbed.database import Database as Server
+from testbed.database import DatabaseServer
+from testbed.waiting import PATIENCE, eventually
 
 from .conftest import opened
 

@@ -9,9 +9,9 @@ import pytest
 
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
+from testbed.written import whole_lines
 from tests.project import Project
-from tests.waiting import PATIENCE, eventually
-from tests.written import whole_lines
 
 from .test_supervisor import Running, descendants
 

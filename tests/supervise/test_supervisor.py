@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed.waiting import PATIENCE
 from tests.project import Project
-from tests.waiting import PATIENCE
 
 SETTINGS = """
 from postroom import configure

@@ -12,10 +12,10 @@ from random import Random
 from typing import Literal
 
 from msgspec import Struct
-from tests.postgres import Postgres, Replica
-from tests.waiting import eventually
 
 from benchmarks.scene import executors_of, kill
+from testbed.postgres import Postgres, Replica
+from testbed.waiting import eventually
 
 from .history import Harm
 from .plan import Plan, Step

@@ -10,10 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 
-from tests.waiting import STARTING
-
 import postroom
 from benchmarks.scene import until
+from testbed.waiting import STARTING
 
 from . import checker
 from .faults import FAULTS

@@ -14,16 +14,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
-from tests.database import DatabaseServer, sqlite_database
-from tests.mariadb import MariaDB
-from tests.pgbouncer import PgBouncer
-from tests.postgres import Postgres
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode, kill_group
-from tests.waiting import PATIENCE, STARTING
 
 from benchmarks.scene import Scene, kill, until
-from tests import mariadb, pgbouncer, postgres
+from testbed import mariadb, pgbouncer, postgres
+from testbed.database import DatabaseServer, sqlite_database
+from testbed.mariadb import MariaDB
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import Postgres
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode, kill_group
+from testbed.waiting import PATIENCE, STARTING
 
 from . import plan as plans
 from .history import Fault, Harm, History, State, Trouble

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.conformance.site import SITES, Site, new_queue
 
 from postroom.brokers.base import Broker
+from tests.brokers.conformance.site import SITES, Site, new_queue
 
 SERVERS = {"rabbitmq": "rabbit_node", "postgresql": "postgres_server", "pgbouncer": "bouncer"}
 MARKS = {

@@ -6,13 +6,12 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from tests.waiting import PATIENCE
-
 from postroom.brokers.base import Answer, Broker, Delivery, Question, Session
 from postroom.brokers.memory import MemorySession
 from postroom.policy.report import InHand, WorkerReport
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
+from testbed.waiting import PATIENCE
 
 T = TypeVar("T")
 

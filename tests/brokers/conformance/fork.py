@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 
 @contextmanager

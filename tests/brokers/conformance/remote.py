@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from tests.waiting import PATIENCE
-
 from postroom.brokers.base import Broker, Delivery
 from postroom.brokers.connect import connect
 from postroom.wire.message import Headers, Message
+from testbed.waiting import PATIENCE
 
 from .consumer import Consumer
 

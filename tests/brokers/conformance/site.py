@@ -7,13 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, Protocol, TypeVar
 
-from tests.postgres import Postgres
-from tests.proxy import Proxy
-from tests.rabbit import RabbitNode
-
 from postroom.brokers.base import Broker, Delivery, SweepAction
 from postroom.brokers.connect import connect
 from postroom.wire.message import Message, new_id
+from testbed.postgres import Postgres
+from testbed.proxy import Proxy
+from testbed.rabbit import RabbitNode
 
 from .consumer import Consumer
 from .remote import RemoteConsumer

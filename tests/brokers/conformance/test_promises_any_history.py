@@ -15,13 +15,13 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from tests.brokers.conformance.model import UNDERWAY, Model
-from tests.brokers.conformance.site import Site, ids, letters, message, new_queue
-from tests.waiting import eventually
 
 from postroom.brokers.base import Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Message
+from testbed.waiting import eventually
+from tests.brokers.conformance.model import UNDERWAY, Model
+from tests.brokers.conformance.site import Site, ids, letters, message, new_queue
 
 DELAYS = st.sampled_from([0.0, 0.0, 0.2])
 ANY = st.integers(0, 10**6)

@@ -4,14 +4,14 @@ import threading
 import time
 
 import pytest
-from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.base import Broker, Cancelling, Figures, MissingQueue, SweepAction
 from postroom.policy.report import InHand, WorkerReport
 from postroom.wire import headers as past
 from postroom.wire.event import Progress
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 
 
 def test_a_pause_stops_every_consumer_and_a_resume_starts_them(site: Site, broker: Broker, queue: str) -> None:

@@ -2,11 +2,10 @@
 
 import time
 
-from tests.brokers.conformance.site import Site, ids
-from tests.waiting import eventually
-
 from postroom.brokers.base import Broker
 from postroom.wire.message import Message, new_id
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import Site, ids
 
 
 def event() -> Message:

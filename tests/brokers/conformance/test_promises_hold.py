@@ -3,12 +3,12 @@
 import time
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import Site, ids, message, messages
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.base import Broker, Delivery
 from postroom.wire import headers as past
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import Site, ids, message, messages
 
 NOISE = 8.0
 """Seconds that a busy machine may add: heartbeats and leases, which tell it too, take longer."""

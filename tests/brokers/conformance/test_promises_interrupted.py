@@ -8,12 +8,12 @@ from collections import Counter
 from types import FrameType
 
 import pytest
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.site import Site, ids, message
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.site import Site, ids, message
 
 TIMEOUT = 5.0
 

@@ -2,13 +2,12 @@
 
 import time
 
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import Site, ids
-from tests.waiting import eventually
-
 from postroom.brokers.base import Broker
 from postroom.wire.headers import LIMIT_KEY
 from postroom.wire.message import Message, new_id
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import Site, ids
 
 
 def counted(count: int, key: str | None = "") -> list[Message]:

@@ -2,13 +2,12 @@
 
 import time
 
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import Site, ids, letters
-from tests.waiting import eventually
-
 from postroom.brokers.base import Broker, Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Message, new_id
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import Site, ids, letters
 
 
 def keyed(*keys: str) -> list[Message]:

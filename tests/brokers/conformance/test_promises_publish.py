@@ -5,15 +5,15 @@ import threading
 import time
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.site import Site, ids, message, messages
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker, Delivery
 from postroom.brokers.connect import connect
 from postroom.errors import NotPublished
 from postroom.wire.message import Headers, Message, check_headers, check_id, new_id
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.site import Site, ids, message, messages
 
 LATE = 8.0
 """Seconds that a busy machine may add."""

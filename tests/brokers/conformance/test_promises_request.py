@@ -8,10 +8,6 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.site import Site, message
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.base import Broker, Delivery
 from postroom.brokers.connect import connect
@@ -19,6 +15,10 @@ from postroom.errors import NoReply, NotPublished
 from postroom.wire import headers as h
 from postroom.wire.message import Header
 from postroom.wire.reply import Reply
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.site import Site, message
 
 _numbers = count(1)
 

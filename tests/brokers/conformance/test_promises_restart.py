@@ -3,10 +3,10 @@
 import time
 
 import pytest
-from tests.brokers.conformance.site import Site, ids, letters, message, messages
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import Site, ids, letters, message, messages
 
 
 class Estate:

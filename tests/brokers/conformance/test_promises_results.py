@@ -4,12 +4,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.brokers.conformance.site import Site
 
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import FlowState, ResultState, StepState
+from tests.brokers.conformance.site import Site
 
 ADD = "INSERT INTO results VALUES ('', %s, %s, %s, 2, '', %s, 0, NULL)"
 ALL = "SELECT item, body FROM results WHERE event = %s AND step = %s ORDER BY item"

@@ -5,11 +5,11 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.site import Site, new_queue
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker, Entry, StreamReader
 from postroom.wire.message import Message, new_id
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import Site, new_queue
 
 
 def messages(count: int) -> list[Message]:

@@ -2,13 +2,12 @@
 
 import time
 
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import Site, ids, letters, message, messages
-from tests.waiting import eventually
-
 from postroom.brokers.base import Broker, SweepAction
 from postroom.wire.headers import LIMIT_KEY, URGENT, rescheduled
 from postroom.wire.message import Message
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import Site, ids, letters, message, messages
 
 
 def urgent(count: int, **headers: str) -> list[Message]:

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, new_queue
-from tests.postgres import Postgres
 
 from postroom.brokers.base import Broker
+from testbed.postgres import Postgres
+from tests.brokers.conformance.site import PostgreSQL, new_queue
 
 
 @pytest.fixture

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker, SweepAction
 from postroom.wire import headers as h
 from postroom.wire.message import Message
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 
 pytestmark = pytest.mark.postgres
 

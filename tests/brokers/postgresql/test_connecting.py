@@ -10,14 +10,14 @@ from pathlib import Path
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.site import messages, new_queue
-from tests.postgres import Postgres
-from tests.waiting import eventually
 
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import address, schema
 from postroom.errors import BrokerError, SettingsError
+from testbed.postgres import Postgres
+from testbed.waiting import eventually
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.site import messages, new_queue
 
 pytestmark = pytest.mark.postgres
 

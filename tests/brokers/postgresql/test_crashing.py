@@ -1,14 +1,14 @@
 """What a crash of the server undoes. ``conformance`` tests that nothing else is lost."""
 
 import pytest
-from tests.brokers.conformance.site import PostgreSQL
-from tests.postgres import Postgres
-from tests.waiting import PATIENCE
 
 from postroom.brokers.base import Broker
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
 from postroom.policy.report import WorkerReport
+from testbed.postgres import Postgres
+from testbed.waiting import PATIENCE
+from tests.brokers.conformance.site import PostgreSQL
 
 pytestmark = pytest.mark.postgres
 

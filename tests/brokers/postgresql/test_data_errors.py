@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
-from tests.waiting import eventually
 
 from postroom.brokers.base import Refused
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 
 pytestmark = pytest.mark.postgres
 

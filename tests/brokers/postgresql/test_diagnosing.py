@@ -2,12 +2,12 @@
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, messages
-from tests.pgbouncer import PgBouncer
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import diagnose
+from testbed.pgbouncer import PgBouncer
+from tests.brokers.conformance.site import PostgreSQL, messages
 
 pytestmark = pytest.mark.postgres
 

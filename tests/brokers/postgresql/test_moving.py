@@ -4,13 +4,13 @@ import subprocess
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, Site, ids, message, messages, new_queue
-from tests.brokers.conformance.test_promises_restart import Estate
-from tests.postgres import Postgres, Replica, programs
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.errors import NotPublished
+from testbed.postgres import Postgres, Replica, programs
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, Site, ids, message, messages, new_queue
+from tests.brokers.conformance.test_promises_restart import Estate
 
 pytestmark = pytest.mark.postgres
 

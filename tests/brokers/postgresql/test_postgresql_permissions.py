@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Iterator
 
 import pytest
-from tests.brokers.conformance.site import Site, ids, messages, new_queue
-from tests.postgres import Postgres
-from tests.waiting import PATIENCE
 
 from postroom.errors import BrokerError, NotPublished
+from testbed.postgres import Postgres
+from testbed.waiting import PATIENCE
+from tests.brokers.conformance.site import Site, ids, messages, new_queue
 
 pytestmark = pytest.mark.postgres
 

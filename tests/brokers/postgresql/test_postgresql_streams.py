@@ -7,11 +7,6 @@ import time
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, Site
-from tests.brokers.conformance.test_promises_streams import ids, messages, read, stream
-from tests.brokers.postgresql.test_moving import TRANSACTIONS, _run
-from tests.postgres import Postgres, Replica
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers import base
 from postroom.brokers.base import Broker, StreamChanged, StreamReader
@@ -20,6 +15,11 @@ from postroom.brokers.postgresql import expired, streams
 from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.link import Link
 from postroom.errors import BrokerError
+from testbed.postgres import Postgres, Replica
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.site import PostgreSQL, Site
+from tests.brokers.conformance.test_promises_streams import ids, messages, read, stream
+from tests.brokers.postgresql.test_moving import TRANSACTIONS, _run
 
 pytestmark = pytest.mark.postgres
 

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, Site, ids, message, messages
-from tests.pgbouncer import PgBouncer
-from tests.postgres import Postgres, Replica
-from tests.proxy import Proxy
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import epoch, session_thread
 from postroom.wire.headers import KEY
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import Postgres, Replica
+from testbed.proxy import Proxy
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, Site, ids, message, messages
 
 pytestmark = pytest.mark.postgres
 

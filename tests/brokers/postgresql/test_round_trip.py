@@ -5,14 +5,14 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 from psycopg import errors
-from tests.brokers.conformance.site import PostgreSQL
-from tests.pgbouncer import PgBouncer
-from tests.proxy import Proxy
-from tests.waiting import eventually
 
 from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.connection import Connection
 from postroom.brokers.postgresql.link import Link
+from testbed.pgbouncer import PgBouncer
+from testbed.proxy import Proxy
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL
 
 pytestmark = pytest.mark.postgres
 

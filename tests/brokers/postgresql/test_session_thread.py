@@ -5,11 +5,11 @@ import time
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import liveness, session_thread, sweep
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 
 pytestmark = pytest.mark.postgres
 

@@ -2,11 +2,11 @@
 
 import psycopg
 import pytest
-from tests.brokers.conformance.site import PostgreSQL, ids, messages
-from tests.waiting import eventually
 
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import sweep
+from testbed.waiting import eventually
+from tests.brokers.conformance.site import PostgreSQL, ids, messages
 
 pytestmark = pytest.mark.postgres
 

@@ -17,17 +17,17 @@ from pathlib import Path
 from types import FrameType
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.remote import RemoteConsumer
-from tests.brokers.conformance.site import ids, message, messages
-from tests.brokers.sqlite.conftest import Opened, other_program
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.sqlite import liveness, wake
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import FORK
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.remote import RemoteConsumer
+from tests.brokers.conformance.site import ids, message, messages
+from tests.brokers.sqlite.conftest import Opened, other_program
 
 NOBODY = 65534
 

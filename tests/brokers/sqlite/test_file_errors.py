@@ -8,17 +8,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.fork import in_fork
-from tests.brokers.conformance.site import ids, message, messages
-from tests.brokers.sqlite.conftest import Opened, other_program
-from tests.waiting import eventually
 
 from postroom.brokers.sqlite import schema
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import connect
 from postroom.errors import BrokerError, NotPublished
 from postroom.wire.message import Message
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.fork import in_fork
+from tests.brokers.conformance.site import ids, message, messages
+from tests.brokers.sqlite.conftest import Opened, other_program
 
 NOBODY = 65534
 

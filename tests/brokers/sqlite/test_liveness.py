@@ -6,15 +6,15 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.remote import RemoteConsumer
-from tests.brokers.conformance.site import ids, messages
-from tests.brokers.sqlite.conftest import Opened, other_program
-from tests.waiting import PATIENCE, eventually
 
 from postroom.brokers.sqlite import liveness
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.tables.claims import LEASE
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.remote import RemoteConsumer
+from tests.brokers.conformance.site import ids, messages
+from tests.brokers.sqlite.conftest import Opened, other_program
 
 
 def test_a_living_consumer_gets_what_a_dead_one_held(broker: SQLiteBroker, opened: Opened) -> None:

@@ -4,10 +4,10 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.site import ids, messages
-from tests.containers import in_container
 
 from postroom.brokers.sqlite.broker import SQLiteBroker
+from tests.brokers.conformance.site import ids, messages
+from tests.containers import in_container
 
 PUBLISH = """
 import sys

@@ -6,14 +6,13 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import ids, message, messages
-from tests.brokers.sqlite.conftest import Opened
-
 from postroom.brokers.sqlite import schema
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import connect
 from postroom.wire.headers import KEY, URGENT
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, message, messages
+from tests.brokers.sqlite.conftest import Opened
 
 
 def test_a_file_of_the_oldest_version_keeps_order(path: Path, broker: SQLiteBroker, opened: Opened) -> None:

@@ -5,15 +5,15 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.conformance.site import ids, messages
-from tests.brokers.sqlite.conftest import Opened, other_program
-from tests.waiting import eventually
 
 from postroom.brokers.sqlite import claims, turn
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.errors import NotPublished
 from postroom.wire.message import Headers, Message
+from testbed.waiting import eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, messages
+from tests.brokers.sqlite.conftest import Opened, other_program
 
 
 def test_delayed_events_come_in_the_order_in_which_they_are_due(

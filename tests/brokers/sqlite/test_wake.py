@@ -11,12 +11,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.waiting import PATIENCE
 
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
 from postroom.brokers.sqlite.liveness import Registration
 from postroom.policy.report import WorkerReport
+from testbed.waiting import PATIENCE
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from django.core.management import call_command
 from ecma426.codec import encode
 from ecma426.model import Mapping
 from playwright.sync_api import Route, sync_playwright
-from tests.waiting import PATIENCE
 
 from postroom.processors.errors import collect
 from postroom.processors.errors.models import ErrorSample, SourceMap
 from postroom.processors.errors.queues import Report
+from testbed.waiting import PATIENCE
 
 pytestmark = pytest.mark.browser
 

@@ -13,7 +13,6 @@ from django.contrib.auth.models import User
 from django.core.mail import send_mail
 from django.test import Client
 from django.utils.html import escape
-from tests.waiting import PATIENCE, eventually
 
 from postroom import Bury, Queue, assign_queue, queue_json_publish
 from postroom.consumer.metrics_records import FINISHED, METRICS, Counts, Finished, FinishedRecord, MetricsRecord
@@ -25,6 +24,7 @@ from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
 
 orders = Queue("orders", str, max_attempts=1)
 

@@ -25,10 +25,6 @@ from django.test import Client
 from django.utils import timezone
 from django.utils.log import AdminEmailHandler
 from django.utils.safestring import SafeString
-from tests.postfix import postfix
-from tests.rabbit import free_ports
-from tests.smtp import CUT, MailServer
-from tests.waiting import eventually
 
 from postroom.errors import WrongPayload
 from postroom.policy.retry import backoff
@@ -36,6 +32,10 @@ from postroom.processors.email import keep, mail_refused, mail_sent, notificatio
 from postroom.processors.email.checks import check_backends
 from postroom.processors.email.models import StoredMail, Unsubscribed
 from postroom.processors.email.queues import bulk_emails, emails
+from testbed.postfix import postfix
+from testbed.rabbit import free_ports
+from testbed.smtp import CUT, MailServer
+from testbed.waiting import eventually
 
 PIXEL = b"GIF89a\x01\x00\x01\x00\x80\x00\x00\xff\xff\xff\x00\x00\x00"
 FIXED = {"Message-ID": "<1@example.com>", "Date": "Thu, 17 Dec 2026 12:00:00 +0000"}

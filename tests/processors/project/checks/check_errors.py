@@ -30,7 +30,6 @@ from django.test import Client, RequestFactory
 from ecma426.codec import encode
 from ecma426.model import Mapping
 from sentry_sdk.integrations.logging import LoggingIntegration
-from tests.waiting import PATIENCE
 
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.errors import NotPublished
@@ -48,6 +47,7 @@ from postroom.processors.errors.signals import errors_reported
 from postroom.processors.errors.source_maps import MOST_SCRIPTS, with_sources
 from postroom.processors.errors.transport import QueueTransport
 from postroom.testing import faults
+from testbed.waiting import PATIENCE
 
 KEY = "the-key"
 URL = "/errors/api/1/envelope/"

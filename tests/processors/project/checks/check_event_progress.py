@@ -18,13 +18,13 @@ from django.http import HttpRequest, HttpResponse
 from django.template import RequestContext, Template
 from django.test import AsyncClient, Client
 from playwright.sync_api import sync_playwright
-from tests.waiting import PATIENCE, eventually
 
 import postroom.django
 from postroom import Bury, EventStatus, Progress, Queue, assign_queue, queue_json_publish
 from postroom.django.event_progress import shown
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.wire.message import new_id
+from testbed.waiting import PATIENCE, eventually
 
 STATIC = Path(str(postroom.django.__file__)).parent / "static" / "postroom"
 PAGE = """{% load postroom %}<!doctype html><html lang="en"><title>Exports</title><main><h1>Exports</h1>

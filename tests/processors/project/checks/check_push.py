@@ -21,7 +21,6 @@ from django.test import Client
 from django.utils.functional import SimpleLazyObject
 from django.utils.http import urlsafe_base64_decode as decode
 from django.utils.http import urlsafe_base64_encode as encode
-from tests.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
 
 from postroom.processors import forget
 from postroom.processors.push import client, devices
@@ -32,6 +31,7 @@ from postroom.processors.push.models import Device, SwitchedOff, Withdrawn
 from postroom.processors.push.notifications import Notification, push, withdraw
 from postroom.processors.push.queues import device_pushes
 from postroom.testing import faults
+from testbed.push_services import APNS, FCM, GOOGLE_LOGIN, MOZILLA, PushServices, Reply, Request
 
 IPHONE, TEST_IPHONE = "a1" * 32, "b2" * 32
 ANDROID, OLD_ANDROID = "dR3kJ9fT0kqXw1Yl5mN2aB", "dR3kJ9fT0kqX:APA91bH"

@@ -10,7 +10,7 @@ from typing import Any
 from aiosmtpd.smtp import SMTP, Envelope, Session
 from msgspec import Struct
 
-from tests.waiting import STARTING
+from testbed.waiting import STARTING
 
 CUT, SILENT = "cut", "silent"
 """What a fault can be, besides the server's answer: the connection is cut, or nothing more is heard."""

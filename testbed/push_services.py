@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from msgspec import Struct
 
-from tests.waiting import STARTING
+from testbed.waiting import STARTING
 
 APNS, APNS_SANDBOX, FCM = "api.push.apple.com", "api.sandbox.push.apple.com", "fcm.googleapis.com"
 GOOGLE_LOGIN, MOZILLA = "oauth2.googleapis.com", "updates.push.services.mozilla.com"

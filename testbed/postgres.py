@@ -27,9 +27,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.database import Database, DatabaseServer
-from tests.drivers import driver
-from tests.waiting import STARTING, eventually
+from testbed.database import Database, DatabaseServer
+from testbed.drivers import driver
+from testbed.waiting import STARTING, eventually
 
 OWNER = "postroom"  # the server's first user; loopback needs no password
 CHOSEN = os.environ.get("POSTROOM_TEST_POSTGRES") or None

@@ -16,8 +16,8 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from tests.rabbit import free_ports
-from tests.waiting import PATIENCE, STARTING
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE, STARTING
 
 # Reads until its standard input closes, which it does when the process that holds the other end is gone. The gentler
 # signal first: PostgreSQL then removes its shared memory.

@@ -9,7 +9,7 @@ Everything listens on loopback, on free ports of its own. When the process that 
 dies, a watchdog kills the node and removes its folder.
 
 The server is this machine's own, or, with POSTROOM_TEST_BROKER in the environment, that of the Debian in the folder
-it names (``tests/build_broker.sh`` makes them; only root can run them).
+it names (``testbed/build_broker.sh`` makes them; only root can run them).
 """
 
 import base64
@@ -31,7 +31,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from tests.waiting import PATIENCE, STARTING
+from testbed.waiting import PATIENCE, STARTING
 
 PROGRAMS = "/usr/lib/rabbitmq/bin"  # the wrappers in sbin change user and ignore our folder
 DEBIAN = os.environ.get("POSTROOM_TEST_BROKER")

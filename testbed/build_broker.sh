@@ -1,7 +1,7 @@
 #!/bin/sh
 # build_broker.sh SUITE FOLDER: puts a Debian of that suite with its RabbitMQ into the folder (400 MB, a minute), where it
 # is not there yet. From the mirror that apt uses on this machine; root on Debian only, for debootstrap makes devices and
-# tests/rabbit.py mounts (in a namespace of its own) when it starts the server.
+# testbed/rabbit.py mounts (in a namespace of its own) when it starts the server.
 set -eu
 suite=$1 root=$2
 

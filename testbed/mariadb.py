@@ -22,8 +22,8 @@ from typing import Any
 import pymysql
 from pymysql.constants import ER
 
-from tests.database import Database, DatabaseServer
-from tests.drivers import DRIVERS, driver, named
+from testbed.database import Database, DatabaseServer
+from testbed.drivers import DRIVERS, driver, named
 
 SEARCHED = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 

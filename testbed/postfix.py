@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import STARTING, eventually
+from testbed.waiting import STARTING, eventually
 
 PATH = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
 

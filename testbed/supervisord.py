@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any
 from xmlrpc.client import ServerProxy, Transport
 
-from tests.waiting import PATIENCE
+from testbed.waiting import PATIENCE
 
 OWN = """
 [supervisord]

@@ -12,7 +12,7 @@ import os
 import shutil
 import signal
 
-from tests.postgres import OWNER, Postgres
+from testbed.postgres import OWNER, Postgres
 
 SEARCHED = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
 

@@ -1,0 +1,1 @@
+"""Servers, clients and helpers that tests and benchmarks share. This package imports neither of them."""
