@@ -229,3 +229,16 @@ def test_an_event_that_wakes_a_flow_is_not_the_acknowledged_one_before_it() -> N
         in_flight.acknowledged([before])
         in_flight.take_back()
         assert in_flight.arrived(after).state is (State.WAITING if runner else State.SETTLED)
+
+
+def test_a_remembered_outcome_does_not_settle_a_later_event_with_the_same_id() -> None:
+    """Another consumer has finished the first one, so its record is never asked for."""
+    in_flight = InFlight()
+    finished = in_flight.arrived(delivery(1))
+    finished.state, finished.verdict = State.SETTLED, Ack()
+    in_flight.take_back()
+    later = delivery(2, returns=1)
+    later.message.published += 1
+    assert later.message.id == finished.delivery.message.id
+    assert in_flight.arrived(later).state is State.WAITING
+    assert in_flight.arrived(delivery(3, returns=1)) is finished

@@ -71,7 +71,7 @@ class InFlight:
 
     def __init__(self) -> None:
         self._events: set[InFlightEvent] = set()
-        self._taken_back: OrderedDict[Key, InFlightEvent] = OrderedDict()
+        self._taken_back: OrderedDict[Mark, InFlightEvent] = OrderedDict()
         self._acknowledged: deque[Mark] = deque(maxlen=MOST_REMEMBERED)  # the broker may not know it yet
         self._in_doubt: set[Mark] = set()  # acknowledged before a connection was lost; the broker may not know it
         self._returns: OrderedDict[Key, int] = OrderedDict()
@@ -81,9 +81,9 @@ class InFlight:
     def arrived(self, delivery: Delivery) -> InFlightEvent:
         """Returns the record of a delivered event: a new one, or its old one if it was taken back."""
         if (delivery.returns or self.rewound) and self._taken_back:
-            known = self._taken_back.get(_key(delivery))
+            known = self._taken_back.get(_mark(delivery))
             if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
-                del self._taken_back[_key(delivery)]
+                del self._taken_back[_mark(delivery)]
                 known.delivery, known.held, known.stop_at = delivery, True, math.inf
                 self._events.add(known)
                 return known
@@ -141,7 +141,7 @@ class InFlight:
                 self.forget(event)
                 return
             self._events.discard(event)
-        self._taken_back[_key(event.delivery)] = event
+        self._taken_back[_mark(event.delivery)] = event
         if len(self._taken_back) > MOST_REMEMBERED:
             self._taken_back.popitem(last=False)
 
@@ -150,7 +150,7 @@ class InFlight:
         new."""
         self._events.discard(event)
         if not event.held:
-            self._taken_back.pop(_key(event.delivery), None)
+            self._taken_back.pop(_mark(event.delivery), None)
 
     def returned(self, delivery: Delivery) -> None:
         """This consumer gave the event back, or lost it with its connection."""
