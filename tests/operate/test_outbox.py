@@ -17,8 +17,8 @@ from testbed.waiting import PATIENCE
 from testbed.waiting import eventually as awaited
 from tests.project import Project, Result, eventually
 
-from .test_checks import check
 from .test_deploy import nagios_folder
+from .test_run_checks import check
 
 APPLICATION = """
 import socket

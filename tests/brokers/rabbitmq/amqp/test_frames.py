@@ -25,7 +25,7 @@ from postroom.policy.verdict import Moment, buried
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
-from tests.brokers.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 
 CLOSE_CONNECTIONS = '[rabbit_networking:close_connection(Pid, "") || Pid <- rabbit_networking:connections()]'
 CHANNELS = (1, 2, 3, 700)

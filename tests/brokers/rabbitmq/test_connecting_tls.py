@@ -22,7 +22,7 @@ from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, STARTING, eventually
-from tests.brokers.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 
 pytestmark = [
     pytest.mark.rabbitmq,

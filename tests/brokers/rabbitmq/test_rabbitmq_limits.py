@@ -17,7 +17,7 @@ from postroom.wire.message import Headers, Message, new_id
 from postroom.wire.reply import Reply, of_error
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
-from tests.brokers.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 
 pytestmark = pytest.mark.rabbitmq
 

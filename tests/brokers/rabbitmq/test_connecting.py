@@ -16,7 +16,7 @@ from postroom.errors import BrokerError, NotPublished
 from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
-from tests.brokers.test_rabbitmq import Recorder
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder
 
 
 class Door:

@@ -17,9 +17,9 @@ from postroom.runtime import runtime
 from testbed.database import Database
 from testbed.waiting import PATIENCE, eventually
 
-from .test_connections import doors
-from .test_in_broker import broker, jobs, pytestmark, waiting
-from .test_in_broker_modes import address, create_outbox, in_outbox
+from .test_connection import doors
+from .test_connection_in_broker import broker, jobs, pytestmark, waiting
+from .test_connection_in_broker_modes import address, create_outbox, in_outbox
 
 __all__ = ["address", "broker", "jobs", "pytestmark"]
 

@@ -21,7 +21,7 @@ from testbed.database import Database
 from testbed.postgres import Postgres
 from testbed.waiting import PATIENCE
 
-from .test_connections import doors
+from .test_connection import doors
 
 pytestmark = [
     pytest.mark.postgres,

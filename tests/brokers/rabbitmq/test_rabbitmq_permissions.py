@@ -29,8 +29,8 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests import forked
 from tests.brokers.conformance.consumer import Consumer
-from tests.brokers.test_rabbitmq import Recorder, consuming
-from tests.brokers.test_rabbitmq_order import ready_in_shards
+from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
+from tests.brokers.rabbitmq.test_shards import ready_in_shards
 from tests.consumer.stage import ROOT, Stage
 
 pytestmark = pytest.mark.rabbitmq

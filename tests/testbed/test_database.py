@@ -15,7 +15,7 @@ from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres, Replica
 from testbed.waiting import PATIENCE, eventually
 
-PROJECT = Path(__file__).parent / "django" / "project"
+PROJECT = Path(__file__).parents[1] / "django" / "project"
 
 
 def test_a_database_is_empty_and_has_what_was_committed(database: Database) -> None:

@@ -18,7 +18,7 @@ from postroom.runtime import runtime
 from testbed.database import Database
 from testbed.postgres import Postgres
 
-from .test_in_broker import broker, jobs, pytestmark, waiting
+from .test_connection_in_broker import broker, jobs, pytestmark, waiting
 
 __all__ = ["broker", "jobs", "pytestmark"]
 

@@ -21,7 +21,7 @@ from testbed.waiting import eventually
 from tests import forked
 from tests.consumer.stage import Stage
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -19,7 +19,7 @@ from testbed.postgres import Postgres, Replica
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import PostgreSQL, Site
 from tests.brokers.conformance.test_promises_streams import ids, messages, read, stream
-from tests.brokers.postgresql.test_moving import TRANSACTIONS, _run
+from tests.brokers.postgresql.test_postgresql_moving import TRANSACTIONS, _run
 
 pytestmark = pytest.mark.postgres
 

@@ -15,7 +15,7 @@ from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, alive, children, kill
-from tests.consumer.test_limits import publish_pages
+from tests.consumer.test_consumer_limits import publish_pages
 
 pytestmark = pytest.mark.rabbitmq
 

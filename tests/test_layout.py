@@ -1,0 +1,46 @@
+"""Tests mirror the source, and what they share with the benchmarks is in ``testbed``."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
+TESTS = ROOT / "tests"
+
+WITHOUT_A_PACKAGE = {".", "benchmarks", "brokers/conformance", "django_projects", "docs", "examples", "testbed"}
+"""The folders of ``tests`` that test something other than one package of Postroom."""
+
+
+def files_with_their_packages() -> list[tuple[Path, Path]]:
+    return [
+        (file, ROOT / "src/postroom" / folder)
+        for file in sorted(TESTS.rglob("test_*.py"))
+        if (folder := file.parent.relative_to(TESTS).as_posix()) not in WITHOUT_A_PACKAGE
+    ]
+
+
+def test_each_folder_is_named_after_a_package() -> None:
+    wrong = {file.parent for file, package in files_with_their_packages() if not (package / "__init__.py").exists()}
+    assert wrong == set()
+
+
+def test_each_file_is_named_after_a_module_or_its_package() -> None:
+    wrong = []
+    for file, package in files_with_their_packages():
+        names = [package.name, *(module.stem for module in package.glob("*"))]
+        if not any(f"{file.stem}_".startswith(f"test_{name}_") for name in names):
+            wrong.append(str(file.relative_to(ROOT)))
+    assert wrong == []
+
+
+@pytest.mark.parametrize(
+    ("folder", "forbidden"),
+    [("testbed", "tests"), ("testbed", "benchmarks"), ("benchmarks", "tests"), ("tests", "benchmarks")],
+)
+def test_tests_and_benchmarks_share_only_the_testbed(folder: str, forbidden: str) -> None:
+    """Also finds a module's name in a string, as after ``-m``. Only the tests of the benchmarks may import those."""
+    imports = re.compile(rf"""\b(from|import) {forbidden}(\.\w| import |$)|["']{forbidden}\.\w""", re.MULTILINE)
+    files = [file for file in (ROOT / folder).rglob("*.py") if not file.is_relative_to(TESTS / "benchmarks")]
+    assert files
+    assert [str(file.relative_to(ROOT)) for file in files if imports.search(file.read_text("utf-8"))] == []
