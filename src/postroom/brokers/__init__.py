@@ -1,1 +1,1 @@
-"""Where events wait. Every broker speaks the protocols of ``brokers.base`` and passes one conformance suite."""
+"""The brokers, which store events. Each implements the contract in ``base`` and passes the same conformance suite."""

@@ -1,13 +1,11 @@
-"""What a broker must do. Read this to write a new one.
+"""The contract that every broker implements. Read this to write a new broker.
 
-A ``Broker`` publishes events and manages queues. It is synchronous, and works in every thread and after a fork. A new
-one writes the abstract methods, and the others follow from them. A ``Session`` delivers events to one consumer and
-settles them. It runs on the consumer's asyncio loop, and calls the consumer's ``Listener``.
+A ``Broker`` publishes events and manages queues. It is synchronous, thread-safe and fork-safe. A subclass only has to
+implement the abstract methods. A ``Session`` delivers events to one consumer and settles them: it acknowledges,
+retries or buries them. It runs on the consumer's asyncio loop, and calls the consumer's ``Listener``.
 
-Add a new broker to ``connect`` and to the import rules in ``pyproject.toml``, and its ``Site`` to
-``tests/brokers/conformance/site.py``, which tests it. If it keeps events in the tables of a database, ``tables`` has
-much of it already.
-"""
+Add a new broker to ``connect``, to the import rules in ``pyproject.toml``, and, as a ``Site``, to
+``tests/brokers/conformance/site.py``. A broker that stores events in database tables can build on ``tables``."""
 
 import enum
 from abc import ABC, abstractmethod
@@ -33,25 +31,25 @@ A = TypeVar("A")
 DEAD_SUFFIX = ".dead"
 
 STREAM_SUFFIX = ".stream"
-"""Names of streams end like this. What is published to one is appended, and any number of readers read it."""
+"""Ends the name of every stream. A stream is an append-only log with any number of readers."""
 
 RECENT_SUFFIX = ".recent" + STREAM_SUFFIX
-"""Streams whose names end like this may have only a tenth of the usual size."""
+"""Ends the name of a stream that is limited to a tenth of the usual size."""
 
 STREAM_RETENTION = 7 * 86400.0
-"""Seconds for which a stream keeps its entries. If it becomes too large, the oldest go earlier."""
+"""Seconds for which a stream keeps its entries, unless it reaches its size limit first."""
 
 MAX_STREAM_SIZE = 1_000_000_000
-"""That a stream usually may have. RabbitMQ has a limit of its own."""
+"""The usual size limit of a stream, in bytes. RabbitMQ has its own limit."""
 
 CANCELLED = "cancelled" + STREAM_SUFFIX
-"""Names the events that were cancelled while they waited, if the broker cannot delete them."""
+"""The stream that lists cancelled events, on brokers that cannot delete a waiting event."""
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""
 
 PUBLISH_WINDOW = 1000
-"""Messages of one publish that are sent and confirmed together."""
+"""The maximum number of messages of one publish that are sent and confirmed together."""
 
 
 class MissingQueue(BrokerError):
@@ -70,7 +68,7 @@ class Entry(Struct, frozen=True):
 
 
 class StreamChanged(BrokerError):
-    """Entries may be missing after the last one that was read: the stream was shortened, or replaced."""
+    """The stream was truncated or replaced, so a reader may have missed entries."""
 
 
 class StreamReader(Protocol):
@@ -78,11 +76,11 @@ class StreamReader(Protocol):
 
     @property
     def lost_since(self) -> float | None:
-        """When the connection to the broker was lost, by ``time.monotonic``; None while it works."""
+        """When the connection to the broker was lost, by ``time.monotonic``, or None while it works."""
 
     async def read(self) -> list[Entry]:
-        """Waits for the next entries and returns them, oldest first. Reconnects by itself. Raises StreamChanged, and
-        BrokerError for a permanent mistake, such as a wrong password."""
+        """Waits for the next entries and returns them, oldest first. Reconnects automatically. Raises StreamChanged,
+        and BrokerError for a permanent error, such as a wrong password."""
 
     async def close(self) -> None:
         """Disconnects."""
@@ -91,10 +89,9 @@ class StreamReader(Protocol):
 class Delivery(Struct, eq=False):
     """An event that a consumer has received. It is valid until it is settled or the connection is lost.
 
-    ``returns``: how often the event was delivered before and came back without an outcome, if the broker counts that.
-    ``tag`` is for the broker only. ``named``: the event has an id. Otherwise another program left it out, and
-    ``message.id`` is different at each delivery.
-    """
+    ``returns`` counts earlier deliveries that were never settled, if the broker tracks them. ``tag`` is private to
+    the broker. ``named`` is false if another program published the event without an id; ``message.id`` is then
+    different at each delivery."""
 
     queue: str
     message: Message
@@ -104,18 +101,18 @@ class Delivery(Struct, eq=False):
 
 
 class InHandLimit(Struct, frozen=True):
-    """The broker takes an event back if the consumer holds it for more than ``seconds``. ``advice`` tells users what
-    to do about it."""
+    """The broker's acknowledgement timeout: it takes an event back if the consumer holds it for more than
+    ``seconds``. ``advice`` tells users how to avoid that."""
 
     seconds: float
     advice: str
 
 
 class Figures(Struct, frozen=True):
-    """The numbers of a queue at one moment. None: this broker does not know the number.
+    """A snapshot of a queue's metrics. A field is None if the broker cannot measure it.
 
-    ``oldest``: the age of the oldest ready event, in seconds. ``rate``: how many events per second have left the
-    queue recently."""
+    ``oldest`` is the age of the oldest ready event, in seconds. ``rate`` is the number of events per second that have
+    recently left the queue."""
 
     ready: int
     in_hand: int | None
@@ -154,7 +151,7 @@ class Found(Struct, frozen=True):
 
 
 class SweepAction(enum.Enum):
-    """What ``Broker.sweep_dead`` does with a dead letter."""
+    """The action that ``Broker.sweep_dead`` takes on a dead letter."""
 
     KEEP = "keep"
     REQUEUE = "requeue"
@@ -162,22 +159,22 @@ class SweepAction(enum.Enum):
 
 
 def is_stream(name: str) -> bool:
-    """Whether this names a stream. Otherwise it names a queue."""
+    """Returns whether ``name`` is the name of a stream rather than a queue."""
     return name.endswith(STREAM_SUFFIX)
 
 
 def max_stream_size(stream: str) -> int:
-    """How large this stream may become."""
+    """Returns the size limit of the stream, in bytes."""
     return MAX_STREAM_SIZE // 10 if stream.endswith(RECENT_SUFFIX) else MAX_STREAM_SIZE
 
 
 MoveCallback = Callable[[list[Message], float, bool], None]
-"""Stores events that leave a broker, and returns when they are safe. Its arguments: the messages, the seconds until
-they are due, and whether they are dead letters."""
+"""Stores the events that ``Broker.move_out`` passes, and returns when they are durable. The arguments are the
+messages, the seconds until they are due, and whether they are dead letters."""
 
 
 class Cancelling(enum.StrEnum):
-    """What a consumer does with an event that somebody cancels."""
+    """How a consumer cancels an event that it holds."""
 
     UNSTARTED = "unstarted"
     """Deletes it, unless it has started."""
@@ -212,52 +209,52 @@ Question = Cancel | StatusQuestion | list[str]
 """A list asks for the state of the workers of these queues, or of all queues if it is empty."""
 
 Answer = list[WorkerReport] | bool | InHand | None
-"""The state of the workers; or whether the event is cancelled, or how far it is, and None if this consumer does not
-have it."""
+"""A consumer's answer: reports for a list of queues, whether it has cancelled the event for a ``Cancel``, and the
+progress for a ``StatusQuestion``. None means that the consumer does not hold the event."""
 
 AnswerCallback = Callable[[str, Answer], bool]
-"""Gets the answers to a question, each with a name that this consumer alone has. Returns true if it needs no more."""
+"""Receives each answer to a question, after a name that identifies the consumer. Returns true to stop waiting."""
 
 
 class Listener(Protocol):
-    """What a session calls, on its loop."""
+    """The consumer's callbacks. A session calls them on its loop."""
 
     def delivered(self, deliveries: list[Delivery]) -> None:
-        """New events have arrived, oldest first within each queue."""
+        """Called with new events, oldest first within each queue."""
 
     def lost(self, why: str) -> None:
-        """The connection is lost, and with it all deliveries: the broker will deliver the events again. The session
-        reconnects, however long it takes, and subscribes again."""
+        """Called when the connection is lost. All deliveries are then invalid, and the broker will redeliver the
+        events. The session keeps trying to reconnect, and then subscribes again."""
 
     def rewound(self) -> None:
-        """The broker's database has crashed, failed over or been restored while the connection was lost. It may be
-        the application's database too, so what workers have committed may be gone. No run that began before this call
-        proves that its event is done. Called before ``regained``."""
+        """Called before ``regained`` if the broker's database has crashed, failed over or been restored meanwhile. It
+        may also be the application's database, so the commits of workers may be lost. A run that began before this
+        call therefore does not prove that its event is done."""
 
     def regained(self) -> None:
-        """The session is connected again, with all subscriptions. Not called for the first connection."""
+        """Called after each reconnection, once the subscriptions are restored."""
 
     def kept(self, exclusive_until: float) -> None:
         """The session has reconnected in time to keep its events, and will deliver them again. This extends the
         ``Session.exclusive_until`` of the loss."""
 
     def voided(self, queue: str, why: str, outlasted: bool) -> None:
-        """The broker took back all events of this queue, and will deliver them again if the queue still exists.
-        ``outlasted``: the reason is an event that the consumer held for too long. The session subscribes again by
-        itself. Other queues are not affected."""
+        """Called when the broker has taken back all events of one queue. It redelivers them if the queue still
+        exists, and the session subscribes again. ``outlasted`` is true if the cause is an event that exceeded the
+        acknowledgement timeout."""
 
     def paused(self, queue: str) -> None:
-        """The queue is paused, so no more events arrive. Give back those that have not started."""
+        """Called when the queue is paused. The listener should give back the events that have not started."""
 
     def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        """Other consumers take over some keys of an ordered queue. ``which`` selects the deliveries with these keys.
-        Give them back unless they have started; the session waits for those."""
+        """Called when other consumers take over some keys of an ordered queue. ``which`` selects the deliveries with
+        those keys. The listener should give back the ones that have not started; the session waits for the rest."""
 
     def resumed(self, queue: str) -> None:
-        """The pause has ended. Events arrive again by themselves."""
+        """Called when the queue is resumed. Deliveries continue automatically."""
 
     def asked(self, question: Question) -> Answer:
-        """Somebody has called ``Broker.ask``. Returns this consumer's answer, and cancels the event if it can."""
+        """Returns this consumer's answer to ``Broker.ask``. For a ``Cancel``, it first tries to cancel the event."""
 
 
 class Session(ABC):
@@ -265,29 +262,29 @@ class Session(ABC):
 
     @abstractmethod
     async def open(self) -> None:
-        """Connects, and tries until it succeeds, with back-off and jitter. Raises BrokerError for a permanent
-        mistake, such as a wrong password or address."""
+        """Connects, retrying with backoff and jitter until it succeeds. Raises BrokerError for a permanent error,
+        such as a wrong password or address."""
 
     @abstractmethod
     def subscribe(
         self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
     ) -> None:
-        """Receives events of ``queue``, about ``prefetch`` unsettled ones at most. Creates the queue if it does not
-        exist. Call it again to change the limit.
+        """Starts receiving events of ``queue``, with at most about ``prefetch`` of them unsettled. Creates the queue
+        if it does not exist. Call it again to change the limits.
 
-        Urgent events come first, as ``policy.urgent`` says. ``beyond``: how many of them may come beyond the
-        ``prefetch``. 0 if events that the listener holds have all started, so that none could be overtaken.
+        Urgent events come first, as ``policy.urgent`` defines. Up to ``beyond`` of them may exceed ``prefetch``. Pass
+        0 if the listener starts every event at once, so that there is none to overtake.
 
-        ``ordered``: also events with a key, in the order of their publishing within each key. While this session
-        holds an event of a key, no other session gets a later one. If several events of a key arrive together, the
-        listener must run them one at a time. If it gives events of a key back, they must be the latest ones.
+        With ``ordered``, the session also receives events with a key, in publish order within each key. While it
+        holds an event of a key, no other session gets a later one. The listener must run the events of a key one at a
+        time, and may only give back the latest ones.
 
-        ``limited``: the listener counts the events of each limit key. So while this session holds one of them, no
-        other session gets any."""
+        With ``limited``, the listener counts the events of each limit key. So while this session holds an event of
+        such a key, no other session gets any with that key."""
 
     @abstractmethod
     def unsubscribe(self, queue: str) -> None:
-        """Receives no more events of ``queue``. Those that it holds stay with it."""
+        """Stops receiving events of ``queue``. The session keeps the events that it already holds."""
 
     @abstractmethod
     def ack(self, deliveries: Sequence[Delivery]) -> None:
@@ -297,12 +294,14 @@ class Session(ABC):
     @abstractmethod
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         """Replaces the event by a copy with these headers, due in ``delay`` seconds; with 0 it goes to the end of the
-        queue. The copy is confirmed before the original is deleted. False if the connection was lost: then the
-        original is delivered again, and perhaps the copy too. Raises Refused; then the event is still in hand."""
+        queue. The copy is confirmed before the original is deleted.
+
+        Returns False if the connection was lost: the original is then redelivered, and perhaps the copy too. Raises
+        Refused, in which case the session still holds the event."""
 
     @abstractmethod
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
-        """Moves the event to the queue's dead letters, with these headers. Otherwise as ``reschedule``."""
+        """Moves the event to the queue's dead letters, with these headers. Returns and raises like ``reschedule``."""
 
     @abstractmethod
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
@@ -311,9 +310,9 @@ class Session(ABC):
         caller's deadline ends its wait."""
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        """Changes the headers of an event without moving it. If it is delivered again, it has them. False if this
-        broker cannot do that, or if the connection was lost. Every broker must keep the header ``SUSPECT`` of an
-        event without a key, or an event that kills its consumer is never buried."""
+        """Changes an event's headers in place, so that a redelivery has them. Returns False if the broker cannot do
+        that, or if the connection was lost. Every broker must at least store the header ``SUSPECT`` of an event
+        without a key; otherwise an event that kills its consumer is never buried."""
         return False
 
     @abstractmethod
@@ -323,24 +322,24 @@ class Session(ABC):
 
     @property
     def in_hand_limit(self) -> InHandLimit | None:
-        """How long a consumer may hold an event, if the broker has such a limit. Known when the session is open."""
+        """The broker's acknowledgement timeout, if it has one. It is known once the session is open."""
         return None
 
     @property
     def exclusive_until(self) -> float:
-        """During ``Listener.lost``: until when, by ``time.monotonic``, no other consumer gets the events of ordered
-        and limited queues that this session held. In the past if the broker hands them on at once."""
+        """The time, by ``time.monotonic``, before which no other consumer gets the ordered and limited events that
+        this session held. Valid during ``Listener.lost``. It is in the past if the broker redelivers them at once."""
         return 0.0
 
     @abstractmethod
     async def owed(self, queue: str) -> int:
-        """How many ready events of ``queue`` should be arriving here now. 0 if there is a good reason that none
-        arrives: the session is not subscribed, the queue is paused, the prefetch is reached, other consumers get
-        them, or the connection is lost. Raises BrokerError."""
+        """Returns how many ready events of ``queue`` this session should be receiving now, so that a stalled
+        subscription can be detected. It is 0 if the session is not subscribed, the queue is paused, the prefetch is
+        reached, other consumers get the events, or the connection is lost. Raises BrokerError."""
 
     @abstractmethod
     async def shared(self, queue: str) -> bool:
-        """Whether the queue has other consumers too. Raises BrokerError."""
+        """Returns whether the queue has other consumers too. Raises BrokerError."""
 
     @abstractmethod
     def resubscribe(self, queue: str) -> None:
@@ -348,16 +347,16 @@ class Session(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Sends what waits, gives back the events that it holds, and disconnects, all within 5 seconds."""
+        """Flushes pending acknowledgements, gives back all held events and disconnects, within 5 seconds."""
 
 
 Execute = Callable[[str, Sequence[Any]], int]
-"""Runs a statement, whose parameters are written ``%s``. Returns how many rows it has found or written."""
+"""Runs a statement with ``%s`` placeholders. Returns the number of rows that it has found or written."""
 
 
 class ConnectionTarget(Struct, frozen=True):
-    """Where a connection of the user's leads. If its driver does not tell, only ``pool`` is set: it is equal for
-    connections to the same place."""
+    """The server and database of an application's connection. If the driver does not expose them, only ``pool`` is
+    set, to a value that is equal for connections to the same database."""
 
     host: str = ""
     port: int = 0
@@ -367,106 +366,104 @@ class ConnectionTarget(Struct, frozen=True):
 
 
 class Transactions(Protocol):
-    """Publishes in transactions of the user's, on connections of the user's that lead to the broker's database."""
+    """Publishes inside the application's transactions, on its own connections to the broker's database."""
 
     def insert(
         self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
-        """Inserts the messages by ``execute``, as part of the transaction that is open there.
+        """Inserts the messages with ``execute``, as part of the open transaction.
 
-        Returns what wakes the consumers. Call it after the commit, if you can: it returns at once. None if the
-        messages belong in the outbox: this is another database, or its role may not write the broker's tables."""
+        Returns a non-blocking function that wakes the consumers; call it after the commit if possible. Returns None
+        if the messages belong in the outbox, because this is another database or the role may not write the broker's
+        tables."""
 
     def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
-        """Has the commit of that transaction cancel the event. False if the request belongs in the outbox."""
+        """Cancels the event when the transaction commits. Returns False if the request belongs in the outbox."""
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
-        """Whether ``insert`` would write to the broker on this connection."""
+        """Returns whether ``insert`` would write to the broker on this connection."""
 
     def is_at(self, place: ConnectionTarget) -> bool:
-        """Whether the broker's URL names this place. Asks no server."""
+        """Returns whether the broker's URL names this server and database, without connecting."""
 
 
 ResultsTable = Callable[[str, Sequence[Any], bool], Any]
-"""Runs a statement on the table ``results``, which ``tables/results.py`` describes. Parameters are written ``%s``.
-The last argument says whether it changes rows. Then it returns how many, and otherwise the rows that it has found.
-
-A change is on disk when the call returns. Raises BrokerError."""
+"""Runs a statement with ``%s`` placeholders on the table ``results`` (see ``tables/results.py``). If the last
+argument is true, the statement changes rows: the call returns their number once the change is on disk. Otherwise it
+returns the rows found. Raises BrokerError."""
 
 
 class Broker(ABC):
     """Publishes events and manages queues."""
 
     url: str
-    """With the password masked, for logs."""
+    """The broker's URL with the password masked, for logs."""
 
     other_processes = True
-    """Other processes see its queues, and its events outlive the process."""
+    """Whether other processes see the queues, and events outlive this process."""
 
     sees_inside = True
-    """It can look at single events in its queues, and delete them. Otherwise ``queues`` and ``figures`` do not know
-    all, ``find`` finds no event that waits in its queue, and ``purge`` leaves delayed events. If an event waits,
-    ``cancel`` notes it in the stream ``CANCELLED``, and the consumer that gets it deletes it.
+    """Whether the broker can inspect and delete single events in a queue. If it cannot:
 
-    Events then return in the order in which consumers return them, not to their places. Those that ``give_back`` or
-    ``peek`` returns may count as returned. ``reschedule`` and ``bury`` are two steps: a crash can leave both the
-    event and its copy."""
+    - ``queues`` and ``figures`` are incomplete, ``find`` misses ready events, and ``purge`` leaves delayed events.
+    - ``cancel`` records a waiting event in the stream ``CANCELLED``, and the consumer that receives it drops it.
+    - Returned events lose their positions, and ``give_back`` and ``peek`` may increase their count of returns.
+    - ``reschedule`` and ``bury`` are not atomic: a crash can leave both the event and its copy."""
 
     file: "Path | None" = None
-    """The file with all queues."""
+    """The file that stores the queues, if there is one."""
 
     transactions: Transactions | None = None
-    """Set if the broker is in a database that users' transactions may reach."""
+    """Set if the broker is in a database that the application's transactions can write to."""
 
     results: ResultsTable | None = None
-    """Set if the broker can keep results. Otherwise the application's database has them."""
+    """Set if the broker can store results. Otherwise they are stored in the application's database."""
 
     @abstractmethod
     def declare(self, queue: str, keys: bool = False) -> None:
-        """Creates the queue, with its dead letters, if it does not exist. ``keys``: with what events with keys need.
-        Raises BrokerError."""
+        """Creates the queue and its dead-letter queue if they do not exist. With ``keys``, also creates whatever
+        events with keys need. Raises BrokerError."""
 
     @abstractmethod
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
-        """Publishes messages in order, and returns when all are safe on disk. Creates the queue if it does not exist.
-        ``delay``: seconds until they are due. ``timeout``: seconds for each ``PUBLISH_WINDOW`` of messages.
+        """Publishes messages in order, and returns when all are on disk. Creates the queue if it does not exist. They
+        are due in ``delay`` seconds. ``timeout`` applies to each ``PUBLISH_WINDOW`` of messages.
 
-        Raises NotPublished, or PublishUnknown if for any message it is unknown. The error lists the messages that are
-        not published. After a window that failed, no further one is sent."""
+        Stops at the first window that fails. Raises NotPublished, or PublishUnknown if the outcome of any message is
+        unknown. The error lists the unpublished messages."""
 
     @abstractmethod
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
-        """Publishes a request within ``timeout`` seconds, with the address for the reply in its headers.
+        """Publishes a request within ``timeout`` seconds, with the reply address in its headers.
 
-        ``reply`` gets the first reply; further ones are ignored. It may also get NotPublished or PublishUnknown,
-        unless they are raised here, or NoReply if no reply can come any more. Cancel it to stop waiting."""
+        The future ``reply`` gets the first reply, or NoReply if none can arrive any more. NotPublished and
+        PublishUnknown are either raised here or set on the future. Cancel the future to stop waiting."""
 
     @abstractmethod
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
-        """A new session for one consumer. Open it next. ``name`` appears in logs and in the broker's own tools."""
+        """Returns an unopened session for one consumer. ``name`` appears in logs and in the broker's own tools."""
 
     @abstractmethod
     def newest(self, stream: str) -> Entry:
-        """The newest entry of a stream, or one shortly before it. Creates the stream if it does not exist, and adds
-        an entry if it is empty. Raises BrokerError."""
+        """Returns the newest entry of a stream, or one shortly before it. Creates the stream if it does not exist,
+        and adds an entry if it is empty. Raises BrokerError."""
 
     @abstractmethod
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
-        """Reads a stream from the offset ``start``, or, without it, from the entries of the last ``age`` seconds. If
-        these are deleted, it starts with the oldest entry."""
+        """Returns a reader that begins at the offset ``start``, or else with the entries of the last ``age`` seconds.
+        If those entries are deleted, it begins with the oldest one."""
 
     @abstractmethod
     def queues(self) -> list[str]:
-        """The names of all queues, without those for dead letters. Empty if the broker does not know them."""
+        """Returns the names of all queues except dead-letter queues, or nothing if the broker cannot list them."""
 
     @abstractmethod
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        """``figures`` of many queues, with one connection. For a queue without numbers, the error says why. ``age``:
-        seconds that the numbers may be old, if that saves the broker work. Raises BrokerError if the broker cannot be
-        reached."""
+        """Returns the metrics of several queues over one connection, with an error for each queue that has none. They
+        may be up to ``age`` seconds old. Raises BrokerError if the broker is unavailable."""
 
     def figures(self, queue: str) -> Figures:
-        """The queue's numbers now. Raises BrokerError, and on some brokers MissingQueue."""
+        """Returns the queue's current metrics. Raises BrokerError, and on some brokers MissingQueue."""
         figures = self.all_figures([queue])[queue]
         if isinstance(figures, BrokerError):
             raise figures
@@ -474,14 +471,13 @@ class Broker(ABC):
 
     @abstractmethod
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Asks all consumers that may know the answer, on all machines, and passes their answers to ``take``. A
-        consumer may answer twice. Returns when ``take`` needs no more, when all have answered (if the broker can
+        """Sends a question to all consumers that may know the answer, and passes their answers to ``take``. A
+        consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
         tell), or after ``seconds``. Raises BrokerError."""
 
     def reports(self, expected: Mapping[str, int], seconds: float) -> list[WorkerReport]:
-        """Asks the consumers of these queues for the state of their workers. ``expected``: how many consumers each
-        queue has; if it is empty, asks nobody. Returns when that many have answered, or after ``seconds``. Raises
-        BrokerError."""
+        """Returns the workers' state from the consumers of some queues. ``expected`` maps each queue to its number of
+        consumers. Waits until that many have answered, at most for ``seconds``. Raises BrokerError."""
         found: dict[tuple[str, str, str], WorkerReport] = {}
 
         def take(consumer: str, answer: Answer) -> bool:
@@ -496,23 +492,23 @@ class Broker(ABC):
 
     @abstractmethod
     def find(self, queue: str, event_id: str) -> Found | None:
-        """Where this event is; None if it is not there. It may take long if very many events wait. Raises
-        BrokerError."""
+        """Returns an event's state, or None if it is not here. May be slow on a long queue. Raises BrokerError."""
 
     def look_in_hand(self, queue: str, event_id: str) -> InHand | None:
-        """Asks the consumer that has this event how far it is. None if none has it, or none answers within
+        """Returns an event's progress from the consumer that holds it, or None if no consumer reports it within
         ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(StatusQuestion(queue, event_id), InHand)
 
     @abstractmethod
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Deletes an event that is delayed, waits in its queue, or waits in a consumer. ``running``: also ends one
-        that is running. False if it runs on, has run, or there is none. None if this broker cannot tell whether it
-        waits in the queue: if it does, it will not run. Raises BrokerError."""
+        """Deletes an event that is delayed, ready or prefetched. With ``running``, also stops a running one.
+
+        Returns False if the event keeps running, has already run, or does not exist. Returns None if the broker
+        cannot tell whether the event is in the queue; if it is, it will not run. Raises BrokerError."""
 
     def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling) -> bool | None:
-        """Asks the consumer that holds this event to cancel it, and returns its answer. None if none has it, or none
-        answers within ``ANSWER_TIMEOUT``. Raises BrokerError."""
+        """Asks the consumer that holds an event to cancel it. Returns whether it did, or None if no consumer reports
+        the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(Cancel(queue, event_id, how), bool)
 
     def _first_answer(self, question: Question, kind: type[A]) -> A | None:
@@ -528,32 +524,31 @@ class Broker(ABC):
 
     @abstractmethod
     def delayed(self, age: float = 0.0) -> int:
-        """How many events of all queues are not due yet, or wait ``without_queue``. ``age``: as for
-        ``all_figures``."""
+        """Returns how many events of all queues are not due yet, including those that ``without_queue`` counts. The
+        number may be up to ``age`` seconds old."""
 
     def without_queue(self) -> dict[str, int]:
-        """How many events were due when their queue did not exist, by its name. They get into it when it exists again
-        and has a consumer. Empty if the broker keeps no events of missing queues."""
+        """Returns, by queue, how many events became due while their queue did not exist. They move into the queue
+        once it exists again and has a consumer. Empty if the broker does not keep such events."""
         return {}
 
     @abstractmethod
     def peek(self, queue: str, limit: int) -> list[Message]:
-        """The first ``limit`` ready events, oldest first. They stay in the queue."""
+        """Returns the first ``limit`` ready events, oldest first, without removing them."""
 
     @abstractmethod
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        """The ``limit`` delayed events that are due next, each with the seconds until then. They stay where they
-        are."""
+        """Returns the next ``limit`` delayed events with the seconds until each is due, without removing them."""
 
     @abstractmethod
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
-        """Makes delayed events due now: those for which ``which`` returns true. Returns how many. If this is
-        interrupted, each event is still there once."""
+        """Makes the delayed events that ``which`` selects due now, and returns their number. An interruption neither
+        loses nor duplicates an event."""
 
     @abstractmethod
     def purge(self, queue: str) -> int:
-        """Deletes the ready events, and the delayed ones if the broker knows their queue. Consumers keep those that
-        they hold. Returns how many were deleted."""
+        """Deletes the ready events, and the delayed ones if the broker knows their queue. Events that consumers hold
+        are not affected. Returns how many were deleted."""
 
     @abstractmethod
     def purge_dead(self, queue: str) -> int:
@@ -561,7 +556,7 @@ class Broker(ABC):
 
     @abstractmethod
     def set_paused(self, queue: str, paused: bool) -> None:
-        """As ``pause`` or ``resume``."""
+        """Pauses or resumes a queue."""
 
     def pause(self, queue: str) -> None:
         """Stops the consumption of a queue on all machines within 2 seconds, until ``resume``."""
@@ -572,7 +567,7 @@ class Broker(ABC):
         self.set_paused(queue, False)
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:
-        """The dead letter with this id, the latest if there are copies. None if there is none."""
+        """Returns the latest dead letter with this id, or None."""
         found: list[Message] = []
 
         def look(letter: Message) -> SweepAction:
@@ -585,17 +580,17 @@ class Broker(ABC):
 
     @abstractmethod
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        """Calls ``judge`` for every dead letter, oldest first, and does what it says. Needs little memory, however
-        many there are. Returns how many letters had each fate.
+        """Calls ``judge`` for every dead letter, oldest first, and takes the action that it returns. Uses bounded
+        memory. Returns the number of letters for each action.
 
-        A requeued letter goes to the end of its queue, with the headers of ``headers.revived``. It is confirmed there
-        before it is deleted here."""
+        A requeued letter goes to the end of its queue, with the headers of ``headers.revived``. The copy is confirmed
+        before the dead letter is deleted."""
 
     @abstractmethod
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        """Passes all events of a queue to ``receive``, in lists: the ready ones in order, the delayed ones, the dead
-        letters. Deletes a list when ``receive`` has returned. Consumers keep those that they hold. Raises
-        BrokerError, and what ``receive`` raises."""
+        """Passes all events of a queue to ``receive`` in batches: the ready ones in order, the delayed ones, then the
+        dead letters. Deletes each batch after ``receive`` has returned. Events that consumers hold are not affected.
+        Raises BrokerError, and whatever ``receive`` raises."""
 
     @abstractmethod
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
@@ -603,12 +598,12 @@ class Broker(ABC):
 
     @abstractmethod
     def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
-        """What ``postroom doctor`` says about the broker, before it looks at the queues. ``declared``: those that the
-        application declares. Changes nothing, and raises no PostroomError. Returns whether the doctor can go on to
-        the queues."""
+        """Yields the findings of ``postroom doctor`` about the broker, and returns whether the doctor can go on to
+        check the queues. ``declared`` lists the application's queues. Changes nothing, and raises no
+        PostroomError."""
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":
-        """What the URL shows that is not safe in production, each with the id of its system check
+        """Yields the settings in the URL that are unsafe in production, each with the id of its system check
         (docs/reference/checks.md)."""
         return iter(())
 

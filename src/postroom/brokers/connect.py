@@ -1,4 +1,4 @@
-"""The broker that a URL names. Each kind is imported only when it is used."""
+"""Creates the broker that a URL names. Each kind of broker is imported only when it is used."""
 
 from collections.abc import Callable
 
@@ -19,13 +19,11 @@ def connect(
     publish_timeout: float = 5.0,
     has_database: bool = False,
 ) -> Broker:
-    """The broker for ``url``. It connects when it is first used. ``secrets``: the file with its password.
-    ``management``: the URL of RabbitMQ's management API. ``current_url``: asked for a newer login when PostgreSQL
-    refuses that of ``url``. ``program`` names this process to the server. ``has_database``: the application has a
-    database that could be the broker, which errors then suggest.
+    """Returns the broker for ``url``, which connects on first use. Raises SettingsError for an invalid URL.
 
-    Raises SettingsError if the URL does not name a broker. A new kind of broker needs a branch here.
-    """
+    ``secrets`` is the file with the password, and ``management`` the URL of RabbitMQ's management API.
+    ``current_url`` is called for newer credentials when PostgreSQL refuses those of ``url``. ``program`` names this
+    process to the server. With ``has_database``, errors suggest the application's database as the broker."""
     scheme, colon, _ = url.partition(":")
     if not colon or "@" in scheme:
         raise SettingsError(_no_url(url, has_database))

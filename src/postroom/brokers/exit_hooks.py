@@ -1,7 +1,6 @@
-"""What a process does at its end, in this order: first what still publishes, then what disconnects from a broker.
+"""Runs exit hooks in a fixed order: first those that still publish, then those that disconnect from a broker.
 
-``atexit`` alone would begin with whatever was imported last, which is the broker.
-"""
+``atexit`` alone would begin with the module that was imported last, which is the broker."""
 
 import atexit
 from collections.abc import Callable
@@ -9,10 +8,10 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 publishing: list[Callable[[], None]] = []
-"""Functions that may publish, and wait for it."""
+"""Functions that may still publish, and wait for the confirmation."""
 
 disconnecting: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
-"""What is connected to a broker, and the function that disconnects it."""
+"""Maps each object that is connected to a broker to the function that disconnects it."""
 
 
 def _at_exit() -> None:

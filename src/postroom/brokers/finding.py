@@ -1,4 +1,4 @@
-"""What a look at a set-up found: the doctor prints it, and Django's deployment checks do."""
+"""The results of diagnostics, which ``postroom doctor`` and Django's deployment checks print."""
 
 from functools import partial
 from typing import Literal
@@ -7,7 +7,7 @@ from msgspec import Struct
 
 
 class Finding(Struct, frozen=True):
-    """The state of one thing. ``mend`` says what to do, if something must be done."""
+    """The result of one check: ``about`` names its subject, ``what`` describes it, and ``mend`` is the remedy."""
 
     level: Literal["ok", "warning", "problem"]
     about: str
@@ -16,8 +16,6 @@ class Finding(Struct, frozen=True):
 
 
 ok = partial(Finding, "ok")
-"""It is as it should be."""
 warning = partial(Finding, "warning")
-"""It works, but it may not be intended, or may not work for long."""
+"""A warning means that the setup works, but may be unintended or may not work for long."""
 problem = partial(Finding, "problem")
-"""It does not work."""

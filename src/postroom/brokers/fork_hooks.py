@@ -1,7 +1,6 @@
-"""What a process does before a fork, in this order: first what still publishes stops, then connections are closed.
+"""Runs hooks before a fork in a fixed order: first background publishers stop, then connections are closed.
 
-Python itself begins with the hook that was registered last, and that depends on what was imported first.
-"""
+Python itself begins with the hook that was registered last, which depends on the order of imports."""
 
 import os
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Queues in this process's memory, for tests: they behave as the durable ones do and are gone with the process."""
+"""An in-memory broker for tests. Its queues behave like the durable ones, but end with the process."""
 
 import asyncio
 import contextlib
@@ -45,12 +45,12 @@ from .polling import PollingReader
 from .tables.results import InMemory
 
 STREAM_LENGTH = 100_000
-"""Entries that a stream keeps."""
+"""The maximum number of entries in a stream."""
 
 
-class Event(Struct, eq=False):
-    """A message on its way through a queue. ``place`` orders those that are ready: the urgent ones come first.
-    ``since``: when it became ready, or will."""
+class QueuedEvent(Struct, eq=False):
+    """A message in a queue. Ready events are sorted by ``place``, which puts urgent ones first. ``since`` is the time
+    at which the event became or will become ready."""
 
     place: tuple[bool, int]
     message: Message
@@ -59,16 +59,16 @@ class Event(Struct, eq=False):
 
 
 class Queue:
-    """``ready`` is in the order of the places, ``delayed`` by due time, and ``dead`` in order of death."""
+    """The events of one queue: ``ready`` is sorted by place, ``delayed`` by due time, and ``dead`` by burial."""
 
     def __init__(self) -> None:
-        self.ready: list[Event] = []
-        self.delayed: list[Event] = []
+        self.ready: list[QueuedEvent] = []
+        self.delayed: list[QueuedEvent] = []
         self.dead: list[Message] = []
         self.paused = False
 
-    def push(self, event: Event) -> None:
-        """The event is ready."""
+    def push(self, event: QueuedEvent) -> None:
+        """Inserts an event among the ready ones, at its place."""
         insort(self.ready, event, key=attrgetter("place"))
 
 
@@ -76,11 +76,10 @@ _shared: dict[str, dict[str, Any]] = {}
 
 
 class MemoryBroker(Broker):
-    """``memory://`` or ``memory://NAME``: all brokers of one URL in a process are one.
+    """The thread-safe broker for ``memory://`` or ``memory://NAME``. Instances with one URL share their state.
 
-    ``asked`` is called with the queue and the id of each request that is published, and ``published`` with the queue
-    and the messages of each publish. Everything is thread-safe.
-    """
+    The hooks ``asked(queue, event_id)`` and ``published(queue, messages)`` are called for each request and
+    publish."""
 
     other_processes = False
 
@@ -92,19 +91,19 @@ class MemoryBroker(Broker):
             self.__dict__ = _shared[url]
             return
         self.url = url
-        self.lock = threading.RLock()  # over all that follows
+        self.lock = threading.RLock()  # guards all attributes below
         self.sessions: list[MemorySession] = []
         self._queues: defaultdict[str, Queue] = defaultdict(Queue)
         self._streams: defaultdict[str, list[Entry]] = defaultdict(list)
         self._numbers = count(1)
         self.pending = Pending()
         self._now: Callable[[], float] = time.time
-        self.ahead = 0.0  # seconds by which ``clock`` is ahead of it
+        self.ahead = 0.0  # seconds by which ``clock`` is ahead of ``_now``
         self.results = self._results = InMemory()
         self.__dict__ = _shared.setdefault(url, self.__dict__)
 
     def queue(self, name: str) -> Queue:
-        """The queue, made where it does not exist, with its due events among the ready ones. Needs the lock."""
+        """Returns the queue, new if necessary, after making its due events ready. The caller holds the lock."""
         queue = self._queues[name]
         while queue.delayed and queue.delayed[0].since <= self.clock():
             event = queue.delayed.pop(0)
@@ -129,7 +128,7 @@ class MemoryBroker(Broker):
         self.asked(queue, message.id)
 
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None:
-        """``publish`` without ``published``."""
+        """Publishes messages without calling the hook ``published``."""
         with self.lock:
             if is_stream(name):
                 entries = self._streams[name]
@@ -143,9 +142,9 @@ class MemoryBroker(Broker):
                     message.headers[h.DEADLINE] = deadline + self.ahead
                 place = not h.urgent(message.headers), next(self._numbers)
                 if delay > 0:
-                    insort(queue.delayed, Event(place, message, now + delay), key=attrgetter("since"))
+                    insort(queue.delayed, QueuedEvent(place, message, now + delay), key=attrgetter("since"))
                 else:
-                    queue.push(Event(place, message, now))
+                    queue.push(QueuedEvent(place, message, now))
         self.wake()
 
     # Consuming.
@@ -154,7 +153,7 @@ class MemoryBroker(Broker):
         return MemorySession(self, loop, listener)
 
     def wake(self) -> None:
-        """Has all sessions look for events and changes soon."""
+        """Makes all sessions check for events and changes soon."""
         with self.lock:
             for session in list(self.sessions):
                 session.wake()
@@ -176,13 +175,13 @@ class MemoryBroker(Broker):
         return PollingReader(partial(self._beyond, stream), start - 1)
 
     def _beyond(self, stream: str, offset: int, limit: int) -> list[Entry]:
-        """Entries of a stream after this offset."""
+        """Returns up to ``limit`` entries of a stream after ``offset``."""
         with self.lock:
             entries = self._streams[stream]
             start = bisect_right(entries, offset, key=attrgetter("offset"))
             return entries[start : start + limit]
 
-    # What people and commands do.
+    # Administration.
 
     def queues(self) -> list[str]:
         with self.lock:
@@ -193,15 +192,15 @@ class MemoryBroker(Broker):
 
     def _figures(self, queue: str) -> Figures:
         with self.lock:
-            its = self.queue(queue)
+            state = self.queue(queue)
             return Figures(
-                ready=len(its.ready),
+                ready=len(state.ready),
                 in_hand=sum(len(session.held[queue]) for session in self.sessions),
-                delayed=len(its.delayed),
-                dead=len(its.dead),
+                delayed=len(state.delayed),
+                dead=len(state.dead),
                 consumers=sum(session.takes(queue) for session in self.sessions),
-                oldest=max((self.clock() - event.since for event in its.ready), default=None),
-                paused=its.paused,
+                oldest=max((self.clock() - event.since for event in state.ready), default=None),
+                paused=state.paused,
             )
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
@@ -215,25 +214,25 @@ class MemoryBroker(Broker):
 
     def find(self, queue: str, event_id: str) -> Found | None:
         with self.lock:
-            its = self.queue(queue)
+            state = self.queue(queue)
             held = [event for session in self.sessions for event in session.held[queue].values()]
             found = [
                 Found(EventState.IN_HAND, event.message.headers) for event in held if event.message.id == event_id
             ]
-            for event in (*its.ready, *its.delayed):
+            for event in (*state.ready, *state.delayed):
                 if event.message.id == event_id:
                     due = max(0.0, event.since - self.clock())
                     found.append(Found(EventState.DELAYED if due else EventState.READY, event.message.headers, due))
-            found += [Found(EventState.DEAD, letter.headers) for letter in its.dead[::-1] if letter.id == event_id]
+            found += [Found(EventState.DEAD, letter.headers) for letter in state.dead[::-1] if letter.id == event_id]
         return found[0] if found else None
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         with self.lock:
-            its = self.queue(queue)
-            waiting = len(its.ready) + len(its.delayed)
-            for events in (its.ready, its.delayed):
+            state = self.queue(queue)
+            waiting = len(state.ready) + len(state.delayed)
+            for events in (state.ready, state.delayed):
                 events[:] = [event for event in events if event.message.id != event_id]
-            if len(its.ready) + len(its.delayed) < waiting:
+            if len(state.ready) + len(state.delayed) < waiting:
                 return True
         how = Cancelling.ANY if running else Cancelling.UNSTARTED
         return self.cancel_in_hand(queue, event_id, how) or False
@@ -263,15 +262,15 @@ class MemoryBroker(Broker):
 
     def purge(self, queue: str) -> int:
         with self.lock:
-            its = self.queue(queue)
-            purged = len(its.ready) + len(its.delayed)
-            its.ready, its.delayed = [], []
+            state = self.queue(queue)
+            purged = len(state.ready) + len(state.delayed)
+            state.ready, state.delayed = [], []
             return purged
 
     def purge_dead(self, queue: str) -> int:
         with self.lock:
-            its = self.queue(queue)
-            purged, its.dead = len(its.dead), []
+            state = self.queue(queue)
+            purged, state.dead = len(state.dead), []
             return purged
 
     def set_paused(self, queue: str, paused: bool) -> None:
@@ -280,21 +279,21 @@ class MemoryBroker(Broker):
         self.wake()
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        fates = dict.fromkeys(SweepAction, 0)
+        counts = dict.fromkeys(SweepAction, 0)
         with self.lock:
             letters = list(self.queue(queue).dead)
         for letter in letters:
-            fate = judge(copied(letter))  # without the lock: it may take its time, or use this broker
+            action = judge(copied(letter))  # without the lock: it may take its time, or use this broker
             with self.lock:
                 dead = self.queue(queue).dead
                 if letter not in dead:
-                    continue  # purged or swept by another meanwhile
-                fates[fate] += 1
-                if fate is not SweepAction.KEEP:
+                    continue  # purged or swept by another thread meanwhile
+                counts[action] += 1
+                if action is not SweepAction.KEEP:
                     dead.remove(letter)
-                if fate is SweepAction.REQUEUE:
+                if action is SweepAction.REQUEUE:
                     self.put(queue, [copied(letter, h.revived(letter.headers))], 0)
-        return fates
+        return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
         raise Unsupported(f"{self.url} lives inside one process, so nothing can be moved out of it")
@@ -318,23 +317,23 @@ class MemoryBroker(Broker):
         )
 
     def close(self) -> None:
-        """Nothing to disconnect. The queues stay for the other brokers of this URL; ``reset`` empties them."""
+        """Does nothing: the queues stay for other instances with this URL. ``reset`` empties them."""
 
     # For tests.
 
     def clock(self) -> float:
-        """The time, in seconds since the epoch."""
+        """Returns the broker's time, in seconds since the epoch."""
         return self._now() + self.ahead
 
     def advance(self, seconds: float) -> None:
-        """Moves the clock on: what was due within ``seconds`` is due now."""
+        """Moves the clock forward, so that events that were due within ``seconds`` are due now."""
         with self.lock:
             self.ahead += seconds
         self.wake()
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """Inside, the clock stands still, but for ``advance``."""
+        """Stops the clock inside the block. Only ``advance`` moves it then."""
         before, now = self._now, self._now()
         self._now = lambda: now
         try:
@@ -343,15 +342,15 @@ class MemoryBroker(Broker):
             self._now = before
 
     def double(self, delivery: Delivery) -> Delivery:
-        """A second event with the same id, headers and body, in the same hands: what a publisher makes that could not
-        know it had published."""
+        """Returns a duplicate of a delivery, held by the same session. This simulates a publisher that publishes
+        again after a lost confirmation."""
         with self.lock:
             session = next(each for each in self.sessions if delivery.tag in each.held[delivery.queue])
-            event = Event((True, next(self._numbers)), copied(delivery.message), self.clock())
+            event = QueuedEvent((True, next(self._numbers)), copied(delivery.message), self.clock())
             return session.hand_out(delivery.queue, event)
 
     def reset(self) -> None:
-        """Forgets all queues, streams, events and pauses, and sets the clock right."""
+        """Deletes all queues, streams, results and pauses, and resets the clock."""
         with self.lock:
             self._queues.clear()
             self._streams.clear()
@@ -364,13 +363,13 @@ class MemoryBroker(Broker):
 
 
 def copied(message: Message, headers: Headers | None = None) -> Message:
-    """With other headers, if they are given."""
+    """Returns a copy of the message, with other headers if they are given."""
     return Message(message.id, message.body, dict(message.headers if headers is None else headers), message.published)
 
 
 class Subscription(Struct):
-    """``taken``: how many events there was room for while urgent ones were ready. ``paused``: the listener knows that
-    the queue is."""
+    """A session's subscription to a queue. ``taken`` counts the slots that were free while urgent events were ready.
+    ``paused`` is the state that was last reported to the listener."""
 
     prefetch: int = 0
     limited: bool = False
@@ -380,12 +379,12 @@ class Subscription(Struct):
 
 
 class MemorySession(Session):
-    """A consumer's session with a broker in memory. ``held``: its events, by queue and by the delivery's tag."""
+    """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag."""
 
     _tags = count(1)  # of all sessions, so that settling an event late finds nothing
 
     def __init__(self, broker: MemoryBroker, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
-        self.held: defaultdict[str, dict[int, Event]] = defaultdict(dict)
+        self.held: defaultdict[str, dict[int, QueuedEvent]] = defaultdict(dict)
         self._broker = broker
         self._loop = loop
         self._listener = listener
@@ -402,8 +401,8 @@ class MemorySession(Session):
         self, queue: str, prefetch: int, ordered: bool = False, limited: bool = False, beyond: int = 0
     ) -> None:
         with self._broker.lock:
-            its = self._subscriptions.setdefault(queue, Subscription())
-            its.prefetch, its.limited, its.beyond = prefetch, limited, beyond
+            state = self._subscriptions.setdefault(queue, Subscription())
+            state.prefetch, state.limited, state.beyond = prefetch, limited, beyond
         self.wake()
 
     def unsubscribe(self, queue: str) -> None:
@@ -452,14 +451,14 @@ class MemorySession(Session):
                     self._broker.queue(delivery.queue).push(event)
             self._broker.wake()
 
-    def _release(self, delivery: Delivery) -> Event | None:
-        """Needs the lock."""
+    def _release(self, delivery: Delivery) -> QueuedEvent | None:
+        """Removes and returns a delivery's event if this session holds it. The caller holds the lock."""
         return self.held[delivery.queue].pop(delivery.tag, None)
 
-    # How it goes
+    # Status
 
     async def owed(self, queue: str) -> int:
-        return 0  # what may come has come, or does in the loop's next turn
+        return 0  # deliveries never stall: they arrive in the loop's next iteration
 
     async def shared(self, queue: str) -> bool:
         return self._broker.figures(queue).consumers > 1
@@ -468,7 +467,7 @@ class MemorySession(Session):
         return queue in self._subscriptions
 
     def ask(self, question: Question) -> Future[Answer]:
-        """The listener's answer, given on its loop. Any thread."""
+        """Returns a future for the listener's answer, which is computed on the listener's loop. Thread-safe."""
         answer: Future[Answer] = Future()
         self._loop.call_soon_threadsafe(lambda: answer.set_result(self._listener.asked(question)))
         return answer
@@ -479,24 +478,24 @@ class MemorySession(Session):
         self.wake()
 
     def wake(self) -> None:
-        """Has the session look for events and changes soon. Any thread."""
+        """Makes the session check for events and changes soon. Thread-safe."""
         with self._broker.lock:
             if self._woken or self not in self._broker.sessions:
                 return
             try:
-                self._loop.call_soon_threadsafe(self._look)
+                self._loop.call_soon_threadsafe(self._poll)
             except RuntimeError:  # the loop was closed and the session was not: in effect its process is gone
                 self.crash()
             else:
                 self._woken = True
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         with self._broker.lock:
             self._woken = False
             if self not in self._broker.sessions:
                 return
             queues = {name: self._broker.queue(name) for name in self._subscriptions}
-            changed = [name for name, its in self._subscriptions.items() if its.paused != queues[name].paused]
+            changed = [name for name, state in self._subscriptions.items() if state.paused != queues[name].paused]
             for name in changed:
                 self._subscriptions[name].paused = queues[name].paused
             taken = [one for name, queue in queues.items() if not queue.paused for one in self._take(name, queue)]
@@ -511,36 +510,36 @@ class MemorySession(Session):
             self._listener.delivered(taken)
 
     def _take(self, name: str, queue: Queue) -> list[Delivery]:
-        """The oldest ready events, but none whose key another session has. Urgent ones come first."""
+        """Takes the oldest ready events, urgent ones first. Skips events whose key another session holds."""
         if not queue.ready or self._stands_by(name):
             return []
-        its, held = self._subscriptions[name], self.held[name]
-        room = max(0, its.prefetch - len(held))
-        urgent = bisect_left(queue.ready, (True,), key=attrgetter("place"))  # that are ready
+        state, held = self._subscriptions[name], self.held[name]
+        room = max(0, state.prefetch - len(held))
+        urgent = bisect_left(queue.ready, (True,), key=attrgetter("place"))  # the number of ready urgent events
         if not room:
-            most = its.beyond - sum(h.urgent(event.message.headers) for event in held.values())
+            most = state.beyond - sum(h.urgent(event.message.headers) for event in held.values())
         elif urgent:
-            most = max(most_urgent(its.taken, room), room - (len(queue.ready) - urgent))
-            its.taken += room
+            most = max(most_urgent(state.taken, room), room - (len(queue.ready) - urgent))
+            state.taken += room
         else:
             most = 0
         keys = self._keys_of_others(name)
-        taken: list[Event] = []
-        left: list[Event] = []
+        taken: list[QueuedEvent] = []
+        left: list[QueuedEvent] = []
         for number, event in enumerate(queue.ready):
             wanted = number < most if number < urgent else len(taken) < room
             (taken if wanted and h.key(event.message.headers) not in keys else left).append(event)
         queue.ready = left
         return [self.hand_out(name, event) for event in taken]
 
-    def hand_out(self, queue: str, event: Event) -> Delivery:
-        """This session has the event from now on."""
+    def hand_out(self, queue: str, event: QueuedEvent) -> Delivery:
+        """Makes this session the holder of an event, and returns the delivery."""
         tag = next(self._tags)
         self.held[queue][tag] = event
         return Delivery(queue, copied(event.message), event.returns, tag)
 
     def _stands_by(self, queue: str) -> bool:
-        """Whether another session has the events of a limited queue."""
+        """Returns whether the queue is limited and another session consumes it."""
         if not self._subscriptions[queue].limited:
             return False
         chosen = next(each for each in self._broker.sessions if each.takes(queue))
@@ -551,13 +550,13 @@ class MemorySession(Session):
         events = [event for session in others for event in session.held[queue].values()]
         return {h.key(event.message.headers) for event in events} - {None}
 
-    # The end
+    # Closing
 
     async def close(self) -> None:
         self._leave(counted=False)
 
     def crash(self) -> None:
-        """What SIGKILL to its process does: what it held returns and is counted; its listener hears no more."""
+        """Simulates SIGKILL: the held events are requeued with one more return, and the listener gets no calls."""
         self._leave(counted=True)
 
     def _leave(self, counted: bool) -> None:

@@ -1,5 +1,5 @@
-"""Where a file really is. SQLite keeps a log beside each database, with what was committed last. If only the file
-of the database is mounted into containers, each has a log of its own, which is deleted with the container."""
+"""Detects an SQLite file that is mounted without its folder. SQLite keeps the latest commits in a write-ahead log
+beside the file. With such a mount each container has its own log, which is deleted with the container."""
 
 import os
 import re
@@ -8,8 +8,8 @@ from pathlib import Path
 from msgspec import Struct
 
 
-class Place(Struct, frozen=True):
-    """``device``: the number of the file system. ``kind``: its type, such as ext4. ``path``: within it."""
+class Location(Struct, frozen=True):
+    """A path within a file system. ``device`` is the file system's number, and ``kind`` its type, such as ext4."""
 
     device: str
     kind: str
@@ -17,8 +17,8 @@ class Place(Struct, frozen=True):
 
 
 def trouble(path: str) -> str:
-    """What is wrong, and what to do, if the file at ``path`` is mounted here without the folder that it is in. Empty
-    if it is not, if the system does not tell, or without a path, as for a database in memory."""
+    """Returns an error message if the file at ``path`` is mounted without its folder. Returns an empty string
+    otherwise, also if the mounts are unknown or ``path`` is empty, as for an in-memory database."""
     real = os.path.realpath(path)
     file = _mounted().get(real)
     if not path or file is None:
@@ -34,8 +34,8 @@ def trouble(path: str) -> str:
     )
 
 
-def place(path: str) -> Place | None:
-    """Where the file or folder at ``path`` is. None if the system does not tell."""
+def place(path: str) -> Location | None:
+    """Returns the file system of ``path`` and the path within it, or None if the mounts are unknown."""
     real, mounted = Path(os.path.realpath(path)), _mounted()
     for point in (real, *real.parents):
         if (found := mounted.get(str(point))) is not None:
@@ -43,8 +43,8 @@ def place(path: str) -> Place | None:
     return None
 
 
-def _mounted() -> dict[str, Place]:
-    """What is mounted, by the path at which it is. Empty if the system does not tell."""
+def _mounted() -> dict[str, Location]:
+    """Returns all mounts by their mount points, or nothing if the system does not list them."""
     try:
         lines = Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines()
     except OSError:
@@ -52,12 +52,14 @@ def _mounted() -> dict[str, Place]:
     mounted = {}
     for line in lines:  # https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html
         _, _, device, root, point, *rest = line.split(" ")
-        mounted[_unescaped(point)] = Place(device, rest[rest.index("-") + 1], _unescaped(root))  # the last is on top
+        mounted[_unescaped(point)] = Location(
+            device, rest[rest.index("-") + 1], _unescaped(root)
+        )  # the last is on top
     return mounted
 
 
-def _within(folder: Place, name: str) -> Place:
-    return Place(folder.device, folder.kind, os.path.normpath(f"{folder.path}/{name}").replace("//", "/"))
+def _within(folder: Location, name: str) -> Location:
+    return Location(folder.device, folder.kind, os.path.normpath(f"{folder.path}/{name}").replace("//", "/"))
 
 
 def _unescaped(text: str) -> str:

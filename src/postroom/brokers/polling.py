@@ -1,4 +1,4 @@
-"""A stream's reader for brokers in which a look for new entries costs next to nothing."""
+"""A stream reader for brokers in which polling for new entries is very cheap."""
 
 import asyncio
 import logging
@@ -10,14 +10,14 @@ from postroom.errors import BrokerError
 
 from .base import Entry, StreamChanged
 
-LOOK_EVERY: Final = 0.004  # seconds
-TRY_AGAIN_AFTER: Final = 0.5  # seconds, where the broker cannot be read
-AT_ONCE: Final = 1000
+POLL_INTERVAL: Final = 0.004  # seconds
+RETRY_INTERVAL: Final = 0.5  # seconds, after an error
+READ_BATCH_SIZE: Final = 1000
 
 
 class PollingReader:
-    """See ``brokers.base.StreamReader``. ``entries(after, limit)`` returns the first entries beyond an offset.
-    ``disconnect`` closes what that uses."""
+    """A ``StreamReader`` that polls ``entries(after, limit)`` for the entries after an offset. It calls
+    ``disconnect`` when it is closed."""
 
     def __init__(
         self,
@@ -31,15 +31,14 @@ class PollingReader:
         self._disconnect = disconnect
 
     async def read(self) -> list[Entry]:
-        """As ``StreamReader.read``."""
-        while not (entries := self._look()):
-            await asyncio.sleep(LOOK_EVERY if self.lost_since is None else TRY_AGAIN_AFTER)
+        while not (entries := self._poll()):
+            await asyncio.sleep(POLL_INTERVAL if self.lost_since is None else RETRY_INTERVAL)
         self._after = entries[-1].offset
         return list(entries)
 
-    def _look(self) -> Sequence[Entry]:
+    def _poll(self) -> Sequence[Entry]:
         try:
-            entries = self._entries(self._after, AT_ONCE)
+            entries = self._entries(self._after, READ_BATCH_SIZE)
         except StreamChanged:
             raise
         except BrokerError as error:
@@ -51,5 +50,4 @@ class PollingReader:
         return entries
 
     async def close(self) -> None:
-        """As ``StreamReader.close``."""
         self._disconnect()

@@ -1,4 +1,4 @@
-"""The file with the broker's password, as the setting ``secrets`` names it."""
+"""Reads the broker's password from the file that the setting ``secrets`` names."""
 
 import codecs
 import configparser
@@ -8,8 +8,8 @@ from postroom.errors import SettingsError
 
 
 def password(secrets: str, name: str) -> str:
-    """What the file's section ``[secrets]`` has under ``name``. Without such a section, the whole file is the
-    password. Raises SettingsError, which never quotes the file."""
+    """Returns the value of ``name`` in the file's section ``[secrets]``, or the whole file if it has no such section.
+    Raises SettingsError, which never quotes the file."""
     try:
         data = Path(secrets).read_bytes()
         # Windows' editors and shells begin a file with a byte-order mark, and some write UTF-16.

@@ -108,7 +108,7 @@ def test_many_wait_at_once_without_a_thread_each(site: Site, broker: Broker, que
 def test_there_is_a_limit_to_those_that_wait(
     site: Site, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.brokers.pending.MOST", 2)
+    monkeypatch.setattr("postroom.brokers.pending.MAX_PENDING", 2)
     waiting = [ask(broker, queue), ask(broker, queue)]
     with pytest.raises(NotPublished, match="2 requests of this process wait for replies already"):
         ask(broker, queue).result(PATIENCE)

@@ -22,8 +22,8 @@ def test_transactions_that_stay_open(
     """Also of a role whose sessions are hidden from ours."""
     broker.publish(queue, messages(1), 0, 30)
     assert "kept a transaction open" not in told(broker)
-    monkeypatch.setattr(diagnose, "OPEN_FOR_LONG", 0.0)
-    monkeypatch.setattr(diagnose, "MANY_LEFT", 0)
+    monkeypatch.setattr(diagnose, "LONG_TRANSACTION", 0.0)
+    monkeypatch.setattr(diagnose, "MAX_DEAD_ROWS", 0)
     own = f"{site.url}?options=-c%20idle_in_transaction_session_timeout%3D0"
     with psycopg.connect(own) as first, psycopg.connect(site.server.address(site.database)) as second:
         for each in (first, second):
@@ -44,5 +44,5 @@ def test_a_pooler(site: PostgreSQL, bouncer: PgBouncer) -> None:
 
 def test_a_server_with_few_connections_left(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "connections are in use" not in told(broker)
-    monkeypatch.setattr(diagnose, "FULL", 0.0)
+    monkeypatch.setattr(diagnose, "MAX_CONNECTION_SHARE", 0.0)
     assert "of 100 connections are in use" in told(broker)

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.postgres
 
 @pytest.fixture
 def no_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_thread, "LOOK", 3600.0)
+    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 3600.0)
 
 
 @pytest.mark.usefixtures("no_looks")
@@ -54,7 +54,7 @@ def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Br
 def test_a_table_that_was_locked_for_long_costs_nobody_its_events(
     site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_thread, "LEASE", liveness.RENEW + 2.0)  # so that 2 s are long
+    monkeypatch.setattr(session_thread, "LEASE", liveness.RENEW_INTERVAL + 2.0)  # so that 2 s are long
     broker.publish(queue, messages(2), 0, 30)
     consumers = site.consumer(), site.consumer()
     in_hand = [consumer.take(queue, 1) for consumer in consumers]
@@ -86,7 +86,7 @@ def test_the_rows_of_an_open_import_are_not_read_again_and_again(
 ) -> None:
     """Neither by the looks of an idle consumer, nor by its claims."""
     rows = 20_000
-    monkeypatch.setattr(session_thread, "LOOK", 0.01)
+    monkeypatch.setattr(session_thread, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(sweep, "INTERVAL", 3600.0)
     broker.declare(queue)
 

@@ -54,7 +54,7 @@ def test_what_is_committed_late_comes_late_and_to_everybody(site: PostgreSQL, br
 
 
 def test_a_publish_wakes_readers(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "LOOK_EVERY", 1000.0)
+    monkeypatch.setattr(streams, "POLL_INTERVAL", 1000.0)
     name = stream()
     reader = broker.reader(name, broker.newest(name).offset + 1)
 
@@ -85,7 +85,7 @@ def test_a_plain_insert_is_found(site: PostgreSQL, broker: Broker) -> None:
 def test_a_reader_says_since_when_the_server_is_away(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "SILENT", 1.0)
+    monkeypatch.setattr(streams, "SILENCE_TIMEOUT", 1.0)
     name, sent = stream(), messages(1)
     reader = broker.reader(name, broker.newest(name).offset + 1)
 
@@ -112,7 +112,7 @@ def test_a_reader_says_since_when_the_server_is_away(
 def test_a_reader_leaves_a_connection_that_hangs(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Link, "patience", 1.0)
+    monkeypatch.setattr(Link, "timeout", 1.0)
     name, sent = stream(), messages(1)
     reader = broker.reader(name, broker.newest(name).offset + 1)
 

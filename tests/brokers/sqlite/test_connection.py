@@ -20,7 +20,7 @@ import pytest
 
 from postroom.brokers.sqlite import liveness, wake
 from postroom.brokers.sqlite.broker import SQLiteBroker
-from postroom.brokers.sqlite.connection import FORK
+from postroom.brokers.sqlite.connection import FORK_TIMEOUT
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -146,7 +146,7 @@ def test_a_signal_handler_raises_while_the_process_forks(broker: SQLiteBroker, t
         sys.unraisablehook = lambda _: None  # Python tells there what a fork's hooks raise
         while interrupted < times:
             # So that there is a connection to close. In time: it must not wait for a fork that is over.
-            broker.publish("q", [message()], 0, FORK)
+            broker.publish("q", [message()], 0, FORK_TIMEOUT)
             with suppress(TimeoutError):
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 3e-3))
                 if os.fork() == 0:

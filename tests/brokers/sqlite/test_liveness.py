@@ -44,7 +44,7 @@ def test_the_files_of_the_dead_are_removed(broker: SQLiteBroker, path: Path, ope
 def test_a_frozen_consumer_loses_its_events_and_cannot_acknowledge_them(
     broker: SQLiteBroker, path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "RENEW", 0.1)
+    monkeypatch.setattr(liveness, "RENEW_INTERVAL", 0.1)
     frozen = opened(RemoteConsumer(broker.url))
     broker.publish("q", sent := messages(2), 0, 30)
     late = frozen.take("q", 2)
@@ -65,7 +65,7 @@ def test_a_frozen_consumer_loses_its_events_and_cannot_acknowledge_them(
 def test_a_lease_is_renewed_while_events_are_held(
     broker: SQLiteBroker, path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "RENEW", 0.05)
+    monkeypatch.setattr(liveness, "RENEW_INTERVAL", 0.05)
     broker.publish("q", messages(1), 0, 30)
     opened(Consumer(broker)).take("q", 1)
     other = other_program(path)
@@ -80,7 +80,7 @@ def test_a_lease_is_renewed_while_events_are_held(
 def test_a_consumer_whose_lock_file_was_removed_makes_another(
     broker: SQLiteBroker, path: Path, opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "RENEW", 0.05)
+    monkeypatch.setattr(liveness, "RENEW_INTERVAL", 0.05)
     opened(Consumer(broker)).subscribe("q", 1)
     eventually(lambda: broker.figures("q").consumers == 1, "it is subscribed")
     for lock in Path(f"{path}{liveness.CONSUMERS}").iterdir():

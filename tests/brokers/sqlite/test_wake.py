@@ -37,7 +37,9 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
         received: list[WorkerReport] = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                received += msgspec.json.Decoder(WorkerReport).decode_lines(asker.socket.recv(questions.LARGEST))
+                received += msgspec.json.Decoder(WorkerReport).decode_lines(
+                    asker.socket.recv(questions.MAX_RECEIVE_SIZE)
+                )
         assert received == reports
 
 
@@ -72,7 +74,7 @@ def test_a_socket_is_made_as_soon_as_it_can_be(
 ) -> None:
     """A session lives for months, and a full disk or a missing folder does not."""
     Path(f"{database}{wake.SOCKETS}").touch()
-    monkeypatch.setattr(wake, "LONGEST_FOLDER", 1000)
+    monkeypatch.setattr(wake, "MAX_FOLDER_LENGTH", 1000)
     monkeypatch.setattr(tempfile, "tempdir", f"{database}-missing")
     registration = Registration(database, "consumer")
     for _ in range(3):

@@ -1,1 +1,1 @@
-"""Events in the tables of a PostgreSQL database, for all machines that reach it."""
+"""Durable queues in the tables of a PostgreSQL database, for any number of machines."""

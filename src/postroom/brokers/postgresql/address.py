@@ -1,4 +1,4 @@
-"""The broker's URL: which server, whose login, and which schema."""
+"""Parses the broker's URL into a server, a login and a schema."""
 
 import re
 from collections.abc import Callable
@@ -20,7 +20,7 @@ _DEFAULTS: Final = {
     "fallback_application_name": "postroom",
     "client_encoding": "UTF8",  # also if the database has another one
     "connect_timeout": "10",  # seconds for each host
-    # A server that vanished without a word is noticed within half a minute.
+    # A server that vanished silently is noticed within half a minute.
     "keepalives_idle": "10",
     "keepalives_interval": "5",
     "keepalives_count": "3",
@@ -32,13 +32,13 @@ _ROLE: Final = re.compile(r"(?:^|(?<!\\)\s)(?:-c\s*|--)role=((?:\\.|[^\s\\])+)")
 
 
 def server(url: str, secrets: str | None = None, current_url: Callable[[], str] | None = None) -> Server:
-    """``postgresql://user@host1,host2:5433/database``. What is missing comes from where ``psql`` takes it: ``PGHOST``
-    and its like, ``~/.pgpass``, a service file. ``?sslmode=`` and all other options of libpq may follow
-    (https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
+    """Parses a URL such as ``postgresql://user@host1,host2:5433/database``. Raises SettingsError.
 
-    ``?namespace=`` is the setting of this name. Of several hosts, the one is used that accepts writes. ``secrets``
-    and ``current_url``: as for ``Login``. Raises SettingsError.
-    """
+    Missing parts come from the same sources as for ``psql``: environment variables such as ``PGHOST``, ``~/.pgpass``,
+    or a service file. ``?sslmode=`` and all other libpq options may follow
+    (https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS), and ``?namespace=`` for the
+    setting of that name. Of several hosts, the primary is used. For ``secrets`` and ``current_url``, see
+    ``Login``."""
     parts = split(url)
     if parts.scheme not in ("postgresql", "postgres"):
         raise SettingsError("the broker URL must begin with postgresql://, with both slashes")

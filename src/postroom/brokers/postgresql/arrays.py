@@ -1,4 +1,4 @@
-"""Lists as parameters of statements. psycopg would write them as text, which takes ten times as long."""
+"""Encodes lists as binary array parameters. psycopg would write them as text, which takes ten times as long."""
 
 from collections.abc import Iterable, Sequence
 from struct import Struct
@@ -14,11 +14,11 @@ _BYTEA, _INT8, _TEXT, _FLOAT8 = 17, 20, 25, 701
 
 
 class Array(bytes):
-    """A list as the server keeps it. The statement says its type: ``$1::text[]``."""
+    """An array in PostgreSQL's binary format. The statement must name its type, as in ``$1::text[]``."""
 
 
 class ArrayDumper(Dumper):
-    """Passes an ``Array`` on."""
+    """Makes psycopg send an ``Array`` unchanged."""
 
     format = Format.BINARY
 
@@ -27,27 +27,27 @@ class ArrayDumper(Dumper):
 
 
 def texts(values: Sequence[str | None]) -> Array:
-    """For ``text[]``."""
+    """Encodes a ``text[]``."""
     return _array(_TEXT, len(values), (None if value is None else value.encode() for value in values))
 
 
 def blobs(values: Sequence[bytes]) -> Array:
-    """For ``bytea[]``."""
+    """Encodes a ``bytea[]``."""
     return _array(_BYTEA, len(values), values)
 
 
 def floats(values: Sequence[float]) -> Array:
-    """For ``float8[]``."""
+    """Encodes a ``float8[]``."""
     return _packed(_FLOAT8, "id", values)
 
 
 def numbers(values: Sequence[int]) -> Array:
-    """For ``bigint[]``."""
+    """Encodes a ``bigint[]``."""
     return _packed(_INT8, "iq", values)
 
 
 def _packed(kind: int, pair: str, values: Sequence[float]) -> Array:
-    """``pair``: the struct of a value and the size before it."""
+    """Encodes an array of 8-byte values. ``pair`` is the struct format of one length and value."""
     pairs: list[float] = [8] * (2 * len(values))
     pairs[1::2] = values
     return Array(_HEAD(1, 0, kind, len(values), 1) + Struct(f"!{pair * len(values)}").pack(*pairs))

@@ -1,4 +1,4 @@
-"""``PostgreSQLBroker``: publishes, and does what people and commands do with queues. ``session_thread`` consumes."""
+"""``PostgreSQLBroker``, which publishes events and administers queues. ``session_thread`` consumes them."""
 
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.brokers.base import AnswerCallback, Entry, Listener, Question, Session, StreamReader
-from postroom.brokers.tables.broker import MOVED_AT_ONCE, Stored, TableBroker
+from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.watch import own
 from postroom.wire.message import Headers, Message
@@ -30,13 +30,12 @@ if TYPE_CHECKING:
 
     from postroom.brokers.finding import Finding
 
-PURGED_AT_ONCE: Final = 5000
+PURGE_BATCH_SIZE: Final = 5000
 
 
 class PostgreSQLBroker(TableBroker):
-    """Queues in the database that ``url`` names, as ``address.server`` says. The first use makes the tables. Numbers
-    above 10,000 are estimated.
-    """
+    """Queues in the database that ``url`` names (see ``address.server``). The first use creates the tables. Counts
+    above 10,000 are estimates."""
 
     statements = STATEMENTS
     _publisher: Publisher
@@ -58,36 +57,30 @@ class PostgreSQLBroker(TableBroker):
         self.results = results(self._server)
 
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
-        """A consumer's session, not yet open."""
         from postroom.brokers.tables.session import TableSession
 
         from .session_thread import PostgreSQLThread
 
-        # It asks this broker, for a server allows few connections.
+        # The session shares this broker's connection for its queries, because a server allows few connections.
         return TableSession(loop, listener, self, partial(PostgreSQLThread, self._server, name, loop))
 
     def newest(self, stream: str) -> Entry:
-        """The newest entry of a stream."""
-        return self._publisher.ask(lambda connection: offsets.newest(connection, stream), Link.patience)
+        return self._publisher.ask(lambda connection: offsets.newest(connection, stream), Link.timeout)
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
-        """Reads a stream."""
         return Reader(own(self._streams, lambda: Streams(self._server)), stream, start, age)
 
     def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
-        """Looks at the server, the role's rights, and what slows the queues."""
         from . import diagnose
 
         return (yield from diagnose.server(self._server))
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":
-        """A connection that others can read, and a password that everybody tries."""
         from . import diagnose
 
         return diagnose.risks(self._server)
 
     def close(self) -> None:
-        """Disconnects. The broker may be used again."""
         super().close()
         for streams in self._streams.values():
             streams.close()
@@ -95,7 +88,7 @@ class PostgreSQLBroker(TableBroker):
             self._link.close()
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Asks all sessions, or those that hold the event."""
+        """Asks the sessions that hold the event, or all sessions for reports."""
         if not isinstance(question, list):
             sessions = self._rows(HOLDERS, question.queue, question.event)
         else:
@@ -106,30 +99,25 @@ class PostgreSQLBroker(TableBroker):
             questions.ask(self._link, [session for (session,) in sessions], question, seconds, take)
 
     def declare(self, queue: str, keys: bool = False) -> None:
-        """Makes the queue where it does not exist."""
         self._rows(DECLARE, [queue])
 
     def purge(self, queue: str) -> int:
-        """Deletes ready and delayed events."""
         with self._apart() as connection:
             # The delayed first: those that become due meanwhile are found among the ready.
             deleted = connection.change(PURGE_DELAYED, queue)
             with taker(connection) as taking:
-                return deleted + sum(taking.delete(page) for page in taking.pages(queue, PURGED_AT_ONCE))
+                return deleted + sum(taking.delete(page) for page in taking.pages(queue, PURGE_BATCH_SIZE))
 
     def purge_dead(self, queue: str) -> int:
-        """Deletes the dead letters."""
         with self._apart() as connection:
             return connection.change("DELETE FROM postroom.dead WHERE queue = $1", queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
-        """Writes it, and notifies all sessions."""
         with self._use() as connection:
             connection.execute(_PAUSE, (queue, paused))
             connection.notify("")
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
-        """Adds dead letters of another broker."""
         rows = [
             (each.published, each.id.replace("\0", ""), encoded(each.headers), each.body)  # no text may have a \0
             for each in letters
@@ -162,7 +150,7 @@ class PostgreSQLBroker(TableBroker):
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
         with self._apart() as connection, taker(connection) as taking:
-            for page in taking.pages(queue, MOVED_AT_ONCE):
+            for page in taking.pages(queue, MOVE_BATCH_SIZE):
                 yield taking.messages(page)
                 taking.delete(page)
 
@@ -175,13 +163,13 @@ class PostgreSQLBroker(TableBroker):
 
     @contextmanager
     def _use(self) -> Iterator[Connection]:
-        """The connection. Raises BrokerError if the server does not answer in time."""
+        """Yields the shared connection. Raises BrokerError, also if the server does not answer in time."""
         with faults.as_broker_error(self._server), self._link.use() as connection:
             yield connection
 
     @contextmanager
     def _apart(self) -> Iterator[Connection]:
-        """A connection for something that can take long, so that nothing else waits for it."""
+        """Yields a separate connection without a timeout, for slow work that must not block other calls."""
         link = Link(self._server)
         try:
             with faults.as_broker_error(self._server), link.use(math.inf) as connection:
@@ -196,8 +184,8 @@ INSERT INTO postroom.queues (name, paused) VALUES ($1, $2) ON CONFLICT (name) DO
 
 
 def _delete(connection: Connection, lane: str | None, seq: int) -> int:
-    """Deletes an event, unless a session has it in hand. Returns how many there were. Without a lane it is
-    delayed."""
+    """Deletes an event unless a session holds it, and returns the number of rows deleted. ``lane`` is None for a
+    delayed event."""
     if lane is None:
         return connection.change(STATEMENTS.delete_delayed, [seq])
     with connection.round_trip() as trip:

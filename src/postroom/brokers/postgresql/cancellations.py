@@ -1,4 +1,4 @@
-"""Cancelling an event in a transaction of the user's.
+"""Cancels an event inside the application's transaction.
 
 Deleting the event at once would lock its row until the commit, and a consumer that has to settle or promote the event
 would wait for that long. So the transaction only inserts a row into ``cancellations``. A deferred trigger deletes the

@@ -1,9 +1,8 @@
-"""How a session claims events and settles them: the statements.
+"""The statements with which a session claims and settles events.
 
-A claim takes a lock of its lane, so that claims follow one another. What was committed when the last one looked, up
-to its last number, is handed out. So the next one takes, in this order: claims that were given back; events with a
-lower number that were committed since then; events with higher numbers.
-"""
+A claim locks its lane, so claims are serialised. All events that the previous claim could see, up to its last number,
+have been handed out. So the next claim takes, in this order: claims that were given back; events with lower numbers
+that were committed since; events with higher numbers."""
 
 from typing import Final
 
@@ -15,12 +14,12 @@ from .schema import NOW
 
 
 def lock_of(schema: str, lane: str) -> int:
-    """For ``LOCK``. While it is taken, nobody else claims events of the lane, or of the one beside it."""
+    """Returns the key for ``LOCK``. That lock serialises the claims of a lane and its counterpart (``beside``)."""
     return lock_number(schema, f"claim {beside(lane) if lane.endswith(URGENT) else lane}")
 
 
 def late_events(lane: str, position: str, columns: str = "seq", most: str = "") -> str:
-    """``late`` for the events of a lane.
+    """Returns SQL for the events of a lane that were committed late (see ``late``).
 
     A restored row keeps the ``xid`` of its old server, which this one may assign later. Such a row is not late, and
     it is recognised by having been inserted before that transaction began.
@@ -98,9 +97,9 @@ UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 
 
 def events(lane: str, numbers: str) -> str:
-    """SQL for the events of a lane with these numbers, an array in order. If no number is missing in between, one
-    scan of the index finds all. Otherwise OFFSET makes the planner look up each: it may believe that the lane is
-    short, and then it would read all of it."""
+    """Returns SQL for the events of a lane with these numbers, which are a sorted array. If they have no gaps, one
+    index scan finds them all. Otherwise OFFSET forces a lookup for each: the planner may believe that the lane is
+    short, and read all of it."""
     whole = f"{numbers}[cardinality({numbers})] - {numbers}[1] < cardinality({numbers})"
     return f"""(
     SELECT ctid, * FROM postroom.events
@@ -121,7 +120,7 @@ WHERE holder = $2
 """  # noqa: S608
 
 _ME: Final = f"me AS MATERIALIZED (SELECT {IS_REGISTERED.format('$1')} FOR KEY SHARE)"
-"""Nobody can remove the session until the transaction ends. A removed one changes nothing."""
+"""Locks the session's row, so that it cannot be removed during the transaction. A removed session changes nothing."""
 
 
 def _settle(returning: str, answer: str) -> str:
@@ -140,7 +139,7 @@ SELECT count(*) FROM {answer}
 # $2 lane, $3 events that are done, $4 claims that are done with them
 SETTLE: Final = _settle("", "me")
 SETTLE_AND_COUNT: Final = _settle("RETURNING seq", "done")
-"""Takes a tenth longer."""
+"""Like ``SETTLE``, but returns the number of deleted events, which takes a tenth longer."""
 
 # The next statements concern one event: $2 lane, $3 number.
 _MINE: Final = f"""
@@ -178,7 +177,7 @@ UPDATE postroom.claims SET seqs = $4 WHERE id = $2 AND cardinality($4) > 0 AND E
 
 # Delayed events that are due go behind those that wait, in the order in which they were due. The index finds them
 # only if NOW is one value, which a query of its own makes of it. $1 lock, $2 limit, $3 for how many seconds they may
-# be overdue: while any session keeps a transaction open, a look from the beginning reads past all that was due since.
+# be overdue: while any session keeps a transaction open, a scan from the beginning reads past all that was due since.
 PROMOTE: Final = f"""
 WITH turn AS MATERIALIZED (
     SELECT pg_try_advisory_xact_lock($1) AS mine
@@ -196,7 +195,7 @@ WITH turn AS MATERIALIZED (
 SELECT lane, count(*) FROM ready GROUP BY lane
 """  # noqa: S608
 
-# The next statements are what a session looks for each second, beside what it is notified of: whether it is still
+# The next statements are a session's poll, which it runs each second. The first returns whether it is still
 # registered, a snapshot, and the seconds until the next delayed event is due.
 # $1 session, $2 as $3 of ``PROMOTE``
 STANDING: Final = f"""
@@ -207,7 +206,7 @@ SELECT EXISTS (SELECT {IS_REGISTERED.format("$1")}), pg_current_snapshot()::text
 PAUSED: Final = "SELECT name FROM postroom.queues WHERE paused"
 
 # Which of the lanes that were empty have events now. It reads only the rows that were committed since the previous
-# look, and so not those of a large transaction that is still open. $1 lanes, $2 the snapshot of the previous look
+# poll, and so not those of a large transaction that is still open. $1 lanes, $2 the snapshot of the previous poll
 READY: Final = f"""
 SELECT wanted.lane FROM unnest($1::text[]) wanted (lane), LATERAL (
     (SELECT seq, seen FROM postroom.positions WHERE lane = wanted.lane ORDER BY place DESC LIMIT 1)
@@ -219,7 +218,7 @@ WHERE EXISTS (SELECT FROM postroom.claims c WHERE c.lane = wanted.lane AND holde
 """  # noqa: S608
 
 # $1 queues that have no lanes for keys so far
-# Of EXISTS the planner makes a join, which reads the whole table.
+# The planner would turn EXISTS into a join, which reads the whole table.
 KEYED: Final = """
 SELECT queue FROM unnest($1::text[]) queue
 WHERE (SELECT true FROM postroom.events WHERE lane > queue || '#!' AND lane < queue || '$' LIMIT 1)

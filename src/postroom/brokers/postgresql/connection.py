@@ -1,4 +1,4 @@
-"""A connection to the server, and how a process keeps one."""
+"""A connection to the PostgreSQL server, with the settings and deadlines that the broker needs."""
 
 import math
 import os
@@ -20,11 +20,11 @@ from .round_trip import Result, RoundTrip, Statements
 
 _T = TypeVar("_T")
 
-FIRST_ANSWERS: Final = 10.0
-"""Seconds that the server may take for them, once it has accepted a connection."""
+SETUP_TIMEOUT: Final = 10.0
+"""Seconds that the server may take for the setup queries of a new connection."""
 
 _SETTINGS: Final = {
-    # A role or a database may have others. What limits a request's transactions does not limit ours. But
+    # These override the defaults of the role or database: limits for web requests must not apply to us. But
     # default_transaction_read_only stays as it is: operators fence a database with it before they move it.
     "default_transaction_isolation": "read committed",
     "statement_timeout": "0",
@@ -60,8 +60,8 @@ _SET_ROLE: Final = "SELECT set_config('role', $1, $2)"
 
 
 class Server(Struct, frozen=True):
-    """Where the queues are. ``shown``: for messages, without a password. ``role``: the one to assume after the
-    login."""
+    """The server and schema that store the queues. ``shown`` is the URL without its password, for messages. ``role``
+    is assumed after logging in."""
 
     conninfo: str
     schema: str
@@ -74,7 +74,7 @@ class Server(Struct, frozen=True):
 
 
 class _Driver(psycopg.Connection[Any]):
-    """Waits for the server until ``deadline``, by ``time.monotonic``."""
+    """A psycopg connection that stops waiting for the server at ``deadline``, by ``time.monotonic``."""
 
     deadline = math.inf
 
@@ -98,7 +98,7 @@ class Connection:
     """One connection, for one thread at a time. Its methods raise psycopg.Error."""
 
     def __init__(self, server: Server, name: str = "postroom") -> None:
-        """``name``: what ``pg_stat_activity`` shows, if the URL has no ``application_name``."""
+        """Connects. ``pg_stat_activity`` shows ``name``, unless the URL has an ``application_name``."""
         self.server = server
         self._connection = server.login.connect(
             partial(_Driver.connect, server.conninfo, fallback_application_name=name, autocommit=True)
@@ -110,11 +110,11 @@ class Connection:
         notified: list[str] = []
         self._notified = notified
         self._connection.add_notify_handler(lambda notification: notified.append(notification.payload))
-        self._connection.deadline = time.monotonic() + FIRST_ANSWERS
+        self._connection.deadline = time.monotonic() + SETUP_TIMEOUT
         try:
             ((process,),) = self._connection.execute("SELECT pg_backend_pid()").fetchall()
             self.direct = process == self._connection.info.backend_pid
-            """False behind a pooler such as PgBouncer: it gives each transaction another connection to the server."""
+            """False behind a pooler such as PgBouncer, which may give each transaction another server connection."""
             if self.direct:
                 self.execute(_SET, (False,))
                 if server.role:
@@ -130,11 +130,13 @@ class Connection:
 
     @property
     def usable(self) -> bool:
-        """False after a loss, also if nobody has noticed it: a server that ends says so to all who are connected."""
+        """Whether the connection is open. Reads pending input first, to detect a server that has shut down."""
         poll = select.poll()
         if not self._connection.closed:
             poll.register(self._connection, select.POLLIN)
-        while not self._connection.closed and poll.poll(0):  # the end comes after the server's last words
+        while not self._connection.closed and poll.poll(
+            0
+        ):  # the end of the stream follows the server's final message
             try:
                 self._connection.pgconn.consume_input()
             except psycopg.OperationalError:
@@ -142,16 +144,16 @@ class Connection:
         return not self._connection.closed
 
     def give_up_at(self, deadline: float) -> None:
-        """From this time on, by ``time.monotonic``, a server that does not answer is an error. Then this connection
-        must be closed."""
+        """Sets the deadline, by ``time.monotonic``, after which waiting for the server raises an error. Close the
+        connection after such an error."""
         self._connection.deadline = deadline
 
     def execute(self, statement: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
-        """One statement, in a transaction of its own. Returns its rows."""
+        """Runs one statement in its own transaction, and returns its rows."""
         return self._alone(statement, values).fetchall()
 
     def change(self, statement: str, *values: Any) -> int:
-        """One statement, in a transaction of its own. Returns how many rows it has changed."""
+        """Runs one statement in its own transaction, and returns how many rows it has changed."""
         return self._alone(statement, values).rowcount
 
     def _alone(self, statement: str, values: Sequence[Any]) -> Result:
@@ -160,7 +162,7 @@ class Connection:
 
     @contextmanager
     def round_trip(self) -> Iterator[RoundTrip]:
-        """Statements that travel together."""
+        """Yields a pipeline of statements. Leaving the block commits them and waits for their results."""
         trip = RoundTrip(self._statements, self.server.schema, () if self.direct else self._begin)
         try:
             yield trip
@@ -175,14 +177,17 @@ class Connection:
                 self._connection.rollback()
 
     def notify(self, payload: str) -> None:
-        """Wakes consumers. ``payload``: ``lanes.notification``; or the name of a queue, for all who take its events;
-        ``due SECONDS`` for all, to see to delayed events then; or nothing, for all, to look around. In a
-        transaction of its own, for it takes a lock that all commits share."""
-        with suppress(psycopg.Error):  # they also look by themselves
+        """Wakes consumers with a NOTIFY. It has its own transaction, because it takes a lock that all commits share.
+        ``payload`` is one of:
+
+        - the result of ``lanes.notification``, or a queue's name, which wakes all consumers of the queue
+        - ``due SECONDS``, which makes all consumers check for delayed events then
+        - an empty string, which makes all consumers poll for changes"""
+        with suppress(psycopg.Error):  # consumers also poll
             self.execute("SELECT pg_notify($1, $2)", (self.server.schema, payload))
 
     def notifications(self) -> list[str]:
-        """The payloads of all that have arrived. Does not wait."""
+        """Returns the payloads of the notifications that have arrived, without blocking."""
         pgconn = self._connection.pgconn
         pgconn.consume_input()
         while (notification := pgconn.notifies()) is not None:
@@ -195,8 +200,8 @@ class Connection:
         self._connection.close()
 
     def leave(self) -> None:
-        """In a forked child: lets go of the socket, and says nothing to the server. Otherwise the server would not
-        notice the parent's death while the child lives."""
+        """Closes the socket in a forked child, without telling the server. Otherwise the server would not notice the
+        parent's death while the child lives."""
         if not self._connection.closed:  # ``usable`` would read what the server has sent to the parent
             os.close(self.fileno())
 

@@ -1,4 +1,4 @@
-"""What ``postroom doctor`` looks at in PostgreSQL, and what is not safe in production."""
+"""The checks of ``postroom doctor`` for PostgreSQL, and the URL settings that are unsafe in production."""
 
 import time
 from collections.abc import Generator, Iterator
@@ -16,13 +16,13 @@ from . import faults, sequences, sweep
 from .connection import Connection, Server
 from .schema import GENERATION, OLDEST, VERSION
 
-OPEN_FOR_LONG: Final = 600.0
-"""Seconds after which an open transaction is a finding."""
-MANY_LEFT: Final = 1_000_000
-"""Rows of events that are done, and that the server has not removed yet."""
+LONG_TRANSACTION: Final = 600.0
+"""Seconds after which an open transaction causes a warning."""
+MAX_DEAD_ROWS: Final = 1_000_000
+"""The number of dead rows, not yet vacuumed, above which a table causes a warning."""
 
-FULL: Final = 0.8
-"""The share of the server's connections that may be in use."""
+MAX_CONNECTION_SHARE: Final = 0.8
+"""The share of ``max_connections`` in use above which there is a warning."""
 
 _DEFAULT_PASSWORDS: Final = ("postgres", "postroom", "password", "example", "changeme", "secret")
 
@@ -39,8 +39,8 @@ SELECT relname, has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 
        AND has_table_privilege(oid, 'UPDATE') AND has_table_privilege(oid, 'DELETE')
 FROM pg_class WHERE relnamespace = to_regnamespace($1) AND relkind = 'r' ORDER BY relname
 """
-# What keeps rows that are deleted. Of other roles' sessions it may be hidden since when. Then the number of
-# transactions since counts. $1 seconds, $2 transactions
+# Finds the transactions that keep dead rows from being vacuumed. The start time of another role's transaction may be
+# hidden; its age in transactions counts then. $1 seconds, $2 transactions
 _OPEN: Final = """
 SELECT 'the session ' || pid || ' of ' || usename, extract(epoch FROM clock_timestamp() - xact_start)::float8,
        'SELECT pg_terminate_backend(' || pid || ')'
@@ -60,18 +60,18 @@ FROM pg_stat_all_tables WHERE schemaname = $1 AND n_dead_tup > $2 AND n_dead_tup
 
 
 def server(server: Server) -> Generator[Finding, None, bool]:
-    """Looks at the server and our tables there. Makes none. Returns whether they can be used."""
+    """Yields findings about the server and the tables, without creating any. Returns whether they can be used."""
     yield ok("versions", f"psycopg {psycopg.__version__}, libpq {psycopg.pq.version() // 10000}")
     started = time.monotonic()
     try:
         connection = Connection(server)
     except (psycopg.Error, PostroomError) as error:
-        yield problem("server", faults.sentence(error, server), "is it running, and are host, port and login right?")
+        yield problem("server", faults.explain(error, server), "is it running, and are host, port and login right?")
         return False
     try:
         return (yield from _server(connection, 1000 * (time.monotonic() - started)))
     except psycopg.Error as error:
-        yield problem("server", faults.sentence(error, server))
+        yield problem("server", faults.explain(error, server))
         return False
     finally:
         connection.close()
@@ -103,7 +103,7 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
             "give the broker a database with the encoding UTF8",
         ),
         (
-            connected > FULL * most,
+            connected > MAX_CONNECTION_SHARE * most,
             f"{connected} of {most} connections are in use: it refuses further ones",
             "raise max_connections, or let publishers connect through PgBouncer",
         ),
@@ -157,14 +157,14 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
             f"{number:,} events of {queue} are out of every consumer's reach, as after a move or a partial restore",
             "start a consumer of that queue with this version of Postroom: it makes them ready within seconds",
         )
-    for who, seconds, end in connection.execute(_OPEN, (OPEN_FOR_LONG, MANY_LEFT)):
+    for who, seconds, end in connection.execute(_OPEN, (LONG_TRANSACTION, MAX_DEAD_ROWS)):
         since = "long" if seconds is None else f"{seconds / 60:,.0f} minutes"
         yield warning(
             "tables",
             f"{who} has kept a transaction open for {since}: until it ends, the queues' tables grow with each event",
             end,
         )
-    for table, left, vacuumed in connection.execute(_LEFT, (server.schema, MANY_LEFT)):
+    for table, left, vacuumed in connection.execute(_LEFT, (server.schema, MAX_DEAD_ROWS)):
         yield warning(
             "tables",
             f"{table} has {left:,} rows that are not in use (vacuumed: {vacuumed})",
@@ -174,7 +174,7 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
 
 
 def risks(server: Server) -> Iterator[tuple[str, Finding]]:
-    """As ``Broker.risks``."""
+    """Yields warnings about a remote connection without TLS, and about a well-known password."""
     options: dict[str, Any] = {
         option.keyword.decode(): option.val.decode() for option in Conninfo.get_defaults() if option.val is not None
     }

@@ -1,8 +1,7 @@
-"""Takes ready events away from the consumers: for ``purge`` and ``move``.
+"""Removes ready events from a queue, for ``purge`` and ``move``.
 
-It claims them as a consumer's session does. So each event is either here or there, and if this process dies, the
-events return to where they were.
-"""
+It claims them like a consumer's session. So no consumer gets an event that is being removed, and if this process
+dies, the events return to their places."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -19,14 +18,14 @@ from .connection import Connection
 from .lanes import beside, lanes
 
 LEASE: Final = 300.0
-"""Seconds that a page may take, if only the lease tells that this process lives."""
+"""Seconds that one page may take before the session counts as dead."""
 
 _LAST: Final = "SELECT coalesce(max(seq), 0) FROM postroom.events WHERE lane = $1"
 _NUMBERS: Final = "SELECT seqs FROM postroom.claims WHERE id = $1"
 
 
 class Page(Struct, frozen=True):
-    """Events that are taken: their lane, the claim, their numbers."""
+    """A batch of claimed events: their lane, the claim's id, and their sequence numbers."""
 
     lane: str
     claim: int
@@ -34,7 +33,7 @@ class Page(Struct, frozen=True):
 
 
 class Taker:
-    """A session without a consumer."""
+    """A session that claims events for deletion instead of for a consumer."""
 
     def __init__(self, connection: Connection, session: int) -> None:
         self._connection = connection
@@ -42,7 +41,7 @@ class Taker:
         self._claims = itertools.count(session << 32)
 
     def pages(self, queue: str, most: int) -> Iterator[Page]:
-        """Takes the events that are ready now, in order, ``most`` at a time."""
+        """Claims the events that are ready now, in order, and yields them in pages of at most ``most``."""
         for lane in lanes(queue):
             ((last,),) = self._connection.execute(_LAST, (lane,))
             newer: list[int] = []
@@ -67,12 +66,12 @@ class Taker:
                     yield Page(lane, claim, taken)
 
     def messages(self, page: Page) -> list[Message]:
-        """The events themselves."""
+        """Fetches the messages of a page."""
         rows = sorted(self._connection.execute(claims.FETCH, (page.claim, self._session, page.lane)))
         return [message(event_id, body, headers, published) for _, event_id, headers, published, body, _ in rows]
 
     def delete(self, page: Page) -> int:
-        """They are done. Returns how many there were."""
+        """Deletes the events of a page, and returns their number."""
         values = self._session, page.lane, page.seqs, [page.claim]
         ((deleted,),) = self._connection.execute(claims.SETTLE_AND_COUNT, values)
         return int(deleted)
@@ -80,7 +79,7 @@ class Taker:
 
 @contextmanager
 def taker(connection: Connection) -> Iterator[Taker]:
-    """Takes also what dead sessions hold. In the end, what was not deleted goes back."""
+    """Yields a ``Taker``, after releasing the claims of dead sessions. Gives back the undeleted events in the end."""
     liveness.remove_dead(connection)
     session = liveness.register(connection, "postroom").session
     try:

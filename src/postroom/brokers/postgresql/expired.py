@@ -1,8 +1,7 @@
-"""Deletes what is over: entries of streams that are too old or too many, replies that nobody has fetched, questions.
+"""Deletes expired data: stream entries beyond the age or size limit, unread replies, and old questions.
 
-The oldest entries are found from where the last deletion ended. While any session keeps a transaction open, a search
-from the beginning would read past all that was deleted since.
-"""
+The search for the oldest entries starts where the last deletion ended. While any transaction stays open, a search
+from the beginning would read past every row that was deleted since."""
 
 from typing import Final
 
@@ -10,13 +9,13 @@ from postroom.brokers.base import STREAM_RETENTION, max_stream_size
 
 from .connection import Connection
 from .namespace import lock_number
-from .offsets import NUMBERED_AT_ONCE, numbered
+from .offsets import NUMBERING_BATCH_SIZE, numbered
 from .schema import NOW
 
-MOST_ENTRIES: Final = 2000
-"""That one call deletes of a stream, so that it takes some ten milliseconds."""
+TRIM_SIZE: Final = 2000
+"""The maximum number of entries that one call deletes from a stream, which takes some ten milliseconds."""
 
-# Each step is one look at the end of an index, however many entries a stream has.
+# Each step is one lookup at the end of an index, however many entries a stream has.
 _STREAMS: Final = """
 WITH RECURSIVE names (stream) AS (
     (SELECT stream FROM postroom.entries ORDER BY stream DESC, seq DESC LIMIT 1)
@@ -32,7 +31,7 @@ SELECT stream FROM names WHERE stream IS NOT NULL
 # With a list alone, the planner reads the whole stream if it was short when that was last counted.
 _SHORTEN: Final = f"""
 WITH ends AS MATERIALIZED (
-    SELECT oldest.last AS first, least(newest.last, oldest.last + {MOST_ENTRIES}) AS until, newest.bytes - $3 AS bytes
+    SELECT oldest.last AS first, least(newest.last, oldest.last + {TRIM_SIZE}) AS until, newest.bytes - $3 AS bytes
     FROM (
         SELECT last FROM postroom.offsets
         WHERE stream = $1 AND last > coalesce((SELECT last FROM postroom.shortened WHERE stream = $1), 0)
@@ -66,7 +65,8 @@ _QUESTIONS: Final = f"DELETE FROM postroom.questions WHERE expires < {NOW}"  # n
 
 
 def delete_expired(connection: Connection) -> float:
-    """Sessions and readers call this, and again after the seconds that it returns. Raises psycopg.Error."""
+    """Deletes a batch of expired data, and returns the seconds until it should be called again. Sessions and stream
+    readers call it. Raises psycopg.Error."""
     with connection.round_trip() as trip:
         trip.execute(_REPLIES)
         trip.execute(_QUESTIONS)
@@ -77,5 +77,5 @@ def delete_expired(connection: Connection) -> float:
     for (stream,) in streams.fetchall():
         lock = lock_number(connection.server.schema, f"shorten {stream}")
         new, deleted = numbered(connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock)
-        more = more or bool(deleted) or new >= NUMBERED_AT_ONCE
+        more = more or bool(deleted) or new >= NUMBERING_BATCH_SIZE
     return 1.0 if more else 60.0

@@ -1,4 +1,4 @@
-"""What PostgreSQL's errors mean to people: one sentence each, with the server and what to do."""
+"""Classifies PostgreSQL's errors, and turns them into messages with the server's name and a remedy."""
 
 import re
 from collections.abc import Iterator
@@ -17,34 +17,34 @@ from .connection import Server
 _ROUTE: Final = re.compile(
     r'connection (?:failed|is bad): (?:connection to server .*?"(?: \(.*?\))?(?:, port \d+)? failed: )?(?:[A-Z]+: +)?'
 )
-"""What stands before the reason why no connection was made."""
+"""Matches the prefix before the reason for a failed connection."""
 
-_FOR_GOOD: Final = re.compile(
+_PERMANENT: Final = re.compile(
     "password authentication failed|no password supplied|no pg_hba.conf entry|does not exist|is not permitted to"
     " log in|permission denied|does not support SSL|certificate verify failed|invalid .* value|no such user|no such"
     " database"
 )
-"""Such reasons. When a connection is refused, the driver does not have the server's error code."""
+"""Matches the permanent reasons. The driver has no SQLSTATE for a refused connection."""
 
 
-def for_good(error: Exception) -> bool:
-    """Nothing will mend this but a person."""
+def is_permanent(error: Exception) -> bool:
+    """Returns whether the error is permanent, so that retrying is pointless."""
     if isinstance(error, PostroomError | errors.InsufficientPrivilege):
         return True
     if isinstance(error, psycopg.ProgrammingError) and error.sqlstate is None:  # a value in the URL
         return True
     reasons = _refusals(error)
-    return bool(reasons) and all(_FOR_GOOD.search(reason) for reason in reasons)
+    return bool(reasons) and all(_PERMANENT.search(reason) for reason in reasons)
 
 
 def is_data_error(error: Exception) -> bool:
-    """Whether the server has refused the values of one statement, and would accept others: a character that the
-    database's encoding lacks, a value too large for an index, a constraint, a trigger."""
+    """Returns whether the server has refused only the values of one statement: because of a character that the
+    database's encoding lacks, a value too large for an index, a constraint or a trigger."""
     return isinstance(error, psycopg.Error) and (error.sqlstate or "")[:2] in ("22", "23", "54", "P0")
 
 
-def sentence(error: Exception, server: Server) -> str:
-    """What happened, and what to do."""
+def explain(error: Exception, server: Server) -> str:
+    """Returns a message that explains the error, with a remedy if one is known."""
     if isinstance(error, PostroomError):
         return str(error)
     if reasons := _refusals(error):
@@ -72,15 +72,15 @@ def sentence(error: Exception, server: Server) -> str:
 
 
 def failure(error: Exception, server: Server) -> BrokerError:
-    """The error to raise instead of this one."""
+    """Converts an error into the BrokerError to raise: ``Refused`` if the server has rejected a value."""
     refused = is_data_error(error)
-    failure = (Refused if refused else BrokerError)(sentence(error, server))
-    failure.permanent = refused or for_good(error)
+    failure = (Refused if refused else BrokerError)(explain(error, server))
+    failure.permanent = refused or is_permanent(error)
     return failure
 
 
 def grants(server: Server) -> str:
-    """The statements that let a role use tables that another one has made."""
+    """Returns the GRANT statements that let this role use tables that another role owns."""
     role = server.role or conninfo_to_dict(server.conninfo).get("user", "USER")
     schema, user = f'"{server.schema}"', f'"{role}"'
     rights = "GRANT SELECT, INSERT, UPDATE, DELETE ON"
@@ -92,7 +92,7 @@ def grants(server: Server) -> str:
 
 @contextmanager
 def as_broker_error(server: Server) -> Iterator[None]:
-    """Turns psycopg's errors into BrokerError with a sentence."""
+    """Converts psycopg's errors into BrokerError."""
     try:
         yield
     except psycopg.Error as error:
@@ -100,7 +100,7 @@ def as_broker_error(server: Server) -> Iterator[None]:
 
 
 def _refusals(error: Exception) -> list[str]:
-    """Why no connection was made, by each host that was tried. Empty for other errors."""
+    """Returns the distinct reasons why the hosts could not be connected to, or nothing for any other error."""
     if not isinstance(error, psycopg.OperationalError) or error.sqlstate is not None:
         return []
     if isinstance(error, errors.ConnectionTimeout):

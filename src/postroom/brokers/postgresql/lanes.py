@@ -19,11 +19,11 @@ SHARDS: Final = 16
 URGENT: Final = "!"
 
 SUFFIXES: Final = (*map(str, range(SHARDS)), URGENT, *(f"{shard}{URGENT}" for shard in range(SHARDS)))
-"""What the names of lanes have after the ``#``."""
+"""The parts of lane names that follow the ``#``."""
 
 
 def lane_of(queue: str, headers: Headers) -> str:
-    """The lane of a new event."""
+    """Returns the lane for a new event with these headers."""
     if not headers:
         return queue
     shard = h.shard(headers, SHARDS)
@@ -32,39 +32,38 @@ def lane_of(queue: str, headers: Headers) -> str:
 
 
 def beside(lane: str) -> str:
-    """The lane for the urgent events of this lane, or the one whose urgent events are in this lane."""
+    """Returns a lane's counterpart: the urgent lane for an ordinary one, and vice versa."""
     if lane.endswith(URGENT):
         return lane.removesuffix(URGENT).removesuffix("#")
     return f"{lane}{URGENT}" if "#" in lane else f"{lane}#{URGENT}"
 
 
 def lanes(queue: str) -> list[str]:
-    """All lanes of a queue, its own first."""
+    """Returns all lanes of a queue, beginning with the one that has the queue's name."""
     return [queue, *(f"{queue}#{suffix}" for suffix in SUFFIXES)]
 
 
 def shard_of(lane: str) -> int:
-    """The shard of its events. Those without a key count with the first one."""
+    """Returns a lane's shard number. The lanes for events without a key count as shard 0."""
     return int(lane.partition("#")[2].removesuffix(URGENT) or 0)
 
 
 def queue_of(lane: str) -> str:
-    """The queue that has this lane."""
     return lane.partition("#")[0]
 
 
 def notification(lane: str, events: int) -> str:
-    """The notification that a lane, or a stream, has new events. If it woke all sessions that share the lane, most
-    would find nothing, and with fifty of them an event would cost fifty claims. So it calls as many as there are
-    events, from a random one on."""
+    """Returns the payload that announces new events in a lane or a stream. It addresses only as many sessions as
+    there are events, beginning at a random rank. Waking all would cost fifty claims for one event if fifty sessions
+    share the lane."""
     return lane if is_stream(lane) else f"{lane} {events} {random.randrange(1 << 20)}"
 
 
 def is_called(called: str, rank: int, sessions: int) -> bool:
-    """Whether a notification means this session. ``called``: what follows the lane. ``rank``: its place among the
-    sessions that share the lane."""
+    """Returns whether a notification addresses the session with this ``rank`` among those that share the lane.
+    ``called`` is the part of the payload after the lane."""
     try:
         events, start = map(int, called.split())
-    except ValueError:  # anybody may notify
+    except ValueError:  # any client can send a NOTIFY
         return True
     return (rank - start) % sessions < events

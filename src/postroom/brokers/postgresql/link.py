@@ -16,32 +16,30 @@ from .connection import Connection, Server
 
 
 class Link:
-    """A connection that is opened when it is first used, and again after a fork or a loss. Who uses it holds
-    ``lock``."""
+    """A connection that opens on first use, and again after a fork or a loss. Hold ``lock`` while using it."""
 
-    patience = 30.0
+    timeout = 30.0
     """Seconds that the server may take for one ``use``."""
 
     def __init__(self, server: Server, name: str = "postroom") -> None:
-        """``name``: as for ``Connection``."""
         self.server = server
         self.lock = new_lock()
         self.declared: set[str] = set()
-        """Queues that exist, as this connection has said."""
+        """The queues that have been declared on this connection."""
         self._name = name
         self._connection: Connection | None = None
         self._pid = 0
         _links.add(self)
 
     def connection(self) -> Connection:
-        """The open connection, to a server with our tables. Raises psycopg.Error, and BrokerError if these cannot be
-        used."""
+        """Returns the connection, opening it and preparing the tables if necessary. Raises psycopg.Error, and
+        BrokerError if the tables cannot be used."""
         if self._pid != os.getpid() or (self._connection is not None and not self._connection.usable):
-            self._connection = None  # a parent goes on with it: psycopg closes only what this process has opened
+            self._connection = None  # the parent may still use it: psycopg closes only what this process has opened
         if self._connection is None:
             connection = Connection(self.server, self._name)
             try:
-                connection.give_up_at(time.monotonic() + self.patience)
+                connection.give_up_at(time.monotonic() + self.timeout)
                 self._prepare(connection)
                 connection.give_up_at(math.inf)
             except BaseException:
@@ -56,12 +54,12 @@ class Link:
 
     @contextmanager
     def use(self, seconds: float | None = None) -> Iterator[Connection]:
-        """The connection, with the lock. After an error another one is opened: nobody knows what state this one is
-        in. ``seconds``: instead of ``patience``. Raises psycopg.Error."""
+        """Yields the connection while holding the lock. ``seconds`` overrides ``timeout``. Closes the connection
+        after a psycopg.Error, because its state is then unknown."""
         with self.lock:
             try:
                 connection = self.connection()
-                connection.give_up_at(time.monotonic() + (seconds or self.patience))
+                connection.give_up_at(time.monotonic() + (seconds or self.timeout))
                 yield connection
             except psycopg.Error:
                 self.close()
@@ -76,7 +74,7 @@ class Link:
 
 
 class Listening(Link):
-    """One that is notified of what others write. One thread uses it."""
+    """A link that receives notifications with LISTEN. Only one thread may use it."""
 
     def _prepare(self, connection: Connection) -> None:
         super()._prepare(connection)
@@ -87,7 +85,8 @@ class Listening(Link):
         return None if self._connection is None else self._connection.fileno()
 
     def hear(self) -> list[str]:
-        """The payloads that have come. An empty one is for everybody, such as after a loss."""
+        """Returns the payloads that have arrived. After a connection error it returns an empty payload, which makes
+        the caller poll."""
         try:
             return [] if self._connection is None else self._connection.notifications()
         except psycopg.Error:

@@ -1,4 +1,4 @@
-"""Which sessions are alive, and what becomes of the claims of the others.
+"""Detects dead sessions, and releases their claims.
 
 Each session has a row, and an advisory lock that the server releases when its connection ends. A process that hangs
 keeps its connection, so there is a lease too. Behind a pooler, which gives each transaction another connection, there
@@ -24,7 +24,7 @@ from .connection import Connection
 from .namespace import SESSION_LOCKS
 from .schema import NOW
 
-RENEW: Final = 10.0
+RENEW_INTERVAL: Final = 10.0
 
 
 class Registration(Struct, frozen=True):
@@ -62,19 +62,19 @@ RETURNING CASE WHEN direct THEN pg_advisory_lock({SESSION_LOCKS}, $2::int) END
 """  # noqa: S608
 
 IS_REGISTERED: Final = f"FROM postroom.sessions WHERE id = {{}} AND EXISTS ({epoch.CURRENT})"
-"""Ends a query that finds a session's row if that may still work. Behind a pooler a connection outlives its server,
-so each statement that changes claims tests the epoch too."""
+"""The end of a query that finds a session's row if the session is still valid. Behind a pooler a connection outlives
+its server, so each statement that changes claims checks the epoch too."""
 
-# $1 session, $2 for how many seconds the others wait for a sign of life
+# $1 session, $2 the length of the lease in seconds
 RENEW_LEASE: Final = f"UPDATE postroom.sessions SET lease = {NOW} + $2 WHERE id = $1"  # noqa: S608
 
-# A session that has a lock gets it again. So a session must not ask for its own.
+# Advisory locks are reentrant, so a session must not apply this test to itself.
 IS_DEAD: Final = f"""
 CASE WHEN lease < {NOW} THEN true
      WHEN direct THEN pg_try_advisory_xact_lock_shared({SESSION_LOCKS}, id::int) ELSE false END
 """
-# Each session looks only at the next ones, in a ring. So however many there are, one that lives is next to a dead
-# one. $1 who asks, or 0
+# Each session checks only its successors in a ring. However many there are, some live session precedes a dead one.
+# $1 the calling session, or 0
 _DEAD_NEAR: Final = f"""
 SELECT id FROM (
     (SELECT * FROM postroom.sessions WHERE id > $1 ORDER BY id LIMIT 4)
@@ -86,7 +86,7 @@ _DEAD: Final = f"SELECT id FROM postroom.sessions WHERE {IS_DEAD}"  # noqa: S608
 LIVE: Final = f"SELECT id FROM postroom.sessions WHERE NOT {IS_DEAD}"  # noqa: S608
 
 # A transaction of a session keeps its row locked. One that hangs in the middle of it must not block these statements.
-# From here on only the shortened lease decides whether the session is alive. $1 who asks, $2 seconds
+# From here on only the shortened lease decides whether the session is alive. $1 caller, $2 seconds
 _DISCONNECT: Final = f"""
 UPDATE postroom.sessions SET direct = false, lease = least(lease, {NOW} + $2) WHERE id = ANY (ARRAY(
     SELECT id FROM postroom.sessions WHERE id <> $1 AND {IS_DEAD} FOR UPDATE SKIP LOCKED))
@@ -168,7 +168,7 @@ def remove_dead(connection: Connection, me: int = 0) -> set[str]:
 
 
 def leave(connection: Connection, me: int) -> None:
-    """Ends a session in order. What it held goes back, and nothing is counted."""
+    """Ends a session cleanly. Its events become ready again, without counting a return."""
     with connection.round_trip() as trip:
         trip.execute("DELETE FROM postroom.sessions WHERE id = $1", (me,))
         trip.execute("UPDATE postroom.claims SET holder = NULL WHERE holder = $1", (me,))

@@ -24,8 +24,8 @@ class Login:
         self._current_url = current_url
 
     def connect(self, connect: Callable[..., _T]) -> _T:
-        """Calls ``connect`` with ``user`` and ``password``, and once more if they were refused and there are newer
-        ones. What it raises passes through."""
+        """Calls ``connect`` with ``user`` and ``password``. If the server refuses them and newer ones exist, tries
+        once more. Exceptions propagate."""
         tried = self._url
         try:
             return connect(**self._credentials(tried))
@@ -44,7 +44,7 @@ class Login:
         return {name: value for name, value in login.items() if value and name not in options}
 
     def _renew(self, refused: str) -> bool:
-        """Returns whether there is another login than the refused one. Another thread may have fetched it."""
+        """Fetches new credentials, unless another thread has. Returns whether they differ from ``refused``."""
         if self._url == refused and self._current_url is not None and not self._secrets:
             try:
                 current = self._current_url()
@@ -59,7 +59,7 @@ class Login:
 
 
 def _is_refusal(error: psycopg.OperationalError) -> bool:
-    """Whether the server asked for a password. With several hosts, ``pgconn`` only describes the last one."""
+    """Returns whether the server asked for a password. With several hosts, ``pgconn`` only describes the last."""
     pgconn = error.pgconn
     asked = pgconn is not None and (pgconn.used_password or pgconn.needs_password)
     return asked or "authentication failed" in str(error)

@@ -5,17 +5,17 @@ from functools import cache
 from typing import Final
 
 SESSION_LOCKS: Final = "session_locks()"
-"""In a statement: the first number of the advisory locks of sessions. The second is the session's."""
+"""A placeholder in SQL for the first key of the sessions' advisory locks. The second key is the session's id."""
 
 
 @cache
 def within(statement: str, schema: str) -> str:
-    """The statement, for the tables of this schema."""
+    """Returns the statement with this schema's name and lock keys filled in."""
     locks = f"'{lock_number(schema, 'session') >> 32}'::int"
     return statement.replace("postroom.", f'"{schema}".').replace(SESSION_LOCKS, locks)
 
 
 def lock_number(schema: str, what: str) -> int:
-    """The number of the advisory lock for this."""
+    """Returns the key of the advisory lock with the name ``what`` in this schema."""
     digest = hashlib.sha256(f"{schema} {what}".encode()).digest()
     return int.from_bytes(digest[:8], "big", signed=True)

@@ -1,10 +1,8 @@
-"""How the entries of a stream get their offsets, and are read.
+"""Assigns offsets to the entries of a stream, and reads them.
 
-Publishers insert entries, also in transactions of their own, which may stay open for hours. An entry has its number
-from then on, and others with higher numbers may be committed before it. So readers give out the offsets: whoever
-looks first gives the next ones to all entries that were committed since the last time. That is on disk before anybody
-reads them, or a crash could give the same offsets to others.
-"""
+Publishers may insert entries in transactions that stay open for hours, so sequence numbers are not in commit order.
+Readers therefore assign the offsets: each read first numbers all entries that were committed since the previous one.
+The offsets are on disk before they are read, or a crash could give the same ones to other entries."""
 
 from typing import Any, Final
 
@@ -16,14 +14,14 @@ from .late import late
 from .namespace import lock_number
 from .schema import NOW
 
-NUMBERED_AT_ONCE: Final = 5000
-READ_AT_ONCE: Final = 1000
-PLENTY: Final = 16 * 2**20
+NUMBERING_BATCH_SIZE: Final = 5000
+READ_BATCH_SIZE: Final = 1000
+MAX_READ_BYTES: Final = 16 * 2**20
 """Bytes after which a round trip reads no further entries."""
 PAGE: Final = 100
-"""Entries that share a row of ``offsets`` at most."""
+"""The maximum number of entries that share a row of ``offsets``."""
 
-# In a statement of its own, so that the next one sees what the last one who had the lock has committed.
+# In a statement of its own, so that the next one sees what the lock's previous holder has committed.
 _LOCK: Final = "SELECT pg_advisory_xact_lock($1)"
 
 _SIZED: Final = """
@@ -88,7 +86,7 @@ FROM (
         ORDER BY last, number LIMIT $3
     ) its, {_ENTRY}
 ) entry
-WHERE before < {PLENTY} ORDER BY 1
+WHERE before < {MAX_READ_BYTES} ORDER BY 1
 """  # noqa: S608
 
 # $1 stream
@@ -110,10 +108,10 @@ ORDER BY last DESC LIMIT 1
 
 
 def newest(connection: Connection, stream: str) -> Entry:
-    """The newest entry, of a stream that gets a first one if it has none."""
+    """Returns a stream's newest entry. Inserts one if the stream is empty."""
     while True:
         new, rows = numbered(connection, stream, _NEWEST)
-        if new >= NUMBERED_AT_ONCE:  # nobody has read for long, and there are more
+        if new >= NUMBERING_BATCH_SIZE:  # a backlog of entries is still unnumbered
             continue
         for row in rows:
             return _entry(*row)
@@ -121,23 +119,23 @@ def newest(connection: Connection, stream: str) -> Entry:
 
 
 def read(connection: Connection, stream: str, offset: int) -> list[Entry]:
-    """The entry at ``offset``, without its body, and those after it: about 1,000 entries or 16 MB at most."""
-    _, rows = numbered(connection, stream, _READ, offset, READ_AT_ONCE)
+    """Returns the entry at ``offset`` without its body, and about 1,000 later entries or 16 MB at most."""
+    _, rows = numbered(connection, stream, _READ, offset, READ_BATCH_SIZE)
     return [_entry(*row) for row in rows]
 
 
 def before(connection: Connection, stream: str, seconds: float) -> int:
-    """The offset before the first entry that was published in the last ``seconds``."""
+    """Returns the offset before the first entry that was published in the last ``seconds``."""
     _, rows = numbered(connection, stream, _BEFORE, seconds)
     return max((offset for (offset,) in rows), default=0)
 
 
 def numbered(connection: Connection, stream: str, statement: str, *values: object) -> tuple[int, list[Any]]:
-    """Gives the next offsets to new entries, some thousand at most, and executes a statement about the stream.
-    Returns how many were new, and the rows."""
+    """Assigns offsets to a batch of new entries, and then runs ``statement`` with the stream as $1. Returns the
+    number of new entries, and the statement's rows."""
     with connection.round_trip() as trip:
         trip.execute(_LOCK, (lock_number(connection.server.schema, f"offsets {stream}"),))
-        new = trip.execute(_NUMBER, (stream, NUMBERED_AT_ONCE))
+        new = trip.execute(_NUMBER, (stream, NUMBERING_BATCH_SIZE))
         trip.commit()
         rows = trip.execute(statement, (stream, *values), binary=True)
         trip.commit()

@@ -1,4 +1,4 @@
-"""Publishing: what is published while a transaction runs shares the next one."""
+"""Publishes with group commit: all calls that arrive during one transaction share the next."""
 
 import time
 from collections import Counter
@@ -11,7 +11,7 @@ import psycopg
 from postroom.brokers import exit_hooks
 from postroom.brokers.base import is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.tables.publish import SHARED, SOON, Call, TablePublisher, take
+from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
 from postroom.errors import BrokerError, PostroomError
 from postroom.threads import ServiceThread, gate, sleep
 
@@ -21,16 +21,16 @@ from .lanes import lane_of, notification
 from .link import Link
 from .schema import DECLARE, NOW
 
-PAUSE: Final = 0.05
-"""Seconds before the next attempt while the server is away."""
+RETRY_INTERVAL: Final = 0.05
+"""Seconds between attempts while the server is unavailable."""
 
-IDLE: Final = 60.0
-"""Seconds without a publish after which the connection is closed: a server allows few."""
+IDLE_TIMEOUT: Final = 60.0
+"""Seconds without a publish after which the connection is closed, because a server allows few connections."""
 
-TASK_WITHIN: Final = 5.0
+TASK_TIMEOUT: Final = 5.0
 
-AT_EXIT: Final = 1.0
-"""Seconds that the process waits at its end until consumers have been woken."""
+EXIT_TIMEOUT: Final = 1.0
+"""Seconds that an exiting process waits for its pending notifications to be sent."""
 
 _NEW: Final = "unnest($1::float8[], $2::text[], $3::text[], $4::text[], $5::bytea[], $6::float8[])"
 _COLUMNS: Final = "published, lane, id, headers, body"
@@ -42,24 +42,27 @@ INSERT INTO postroom.entries (published, stream, id, headers, body) SELECT {_COL
 """  # noqa: S608
 _NOTIFY: Final = "SELECT pg_notify($1, name) FROM unnest($2::text[]) name"
 
-_AGAIN: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
-"""The server has become a replica, its tables are gone, or it ends: another connection may find them."""
+_RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
+"""SQLSTATEs that a new connection may cure: the server is read-only, lacks the tables, or is shutting down."""
 
 
 _T = TypeVar("_T")
 _Task = Call | Callable[[], None] | str
-"""What the thread has to do: publish, call a function, or notify consumers. These payloads share a round trip."""
+"""Work for the thread: a call to publish, a function to run, or the payload of a notification."""
 
 
 class Publisher(TablePublisher):
-    """Its thread also looks up and declares what transactions of users need, and notifies consumers of them."""
+    """The writer thread on PostgreSQL. It also runs the lookups, declarations and notifications for events that the
+    application publishes in its own transactions."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._link = Link(server)
-        self._thread: ServiceThread[_Task] = ServiceThread("postroom-publisher", self._work, self._link.close, IDLE)
+        self._thread: ServiceThread[_Task] = ServiceThread(
+            "postroom-publisher", self._work, self._link.close, IDLE_TIMEOUT
+        )
         self._names = server.shown, server.shown
-        exit_hooks.disconnecting[self._thread] = lambda thread: thread.close(AT_EXIT)
+        exit_hooks.disconnecting[self._thread] = lambda thread: thread.close(EXIT_TIMEOUT)
 
     def declare(self, queue: str) -> None:
         """Creates the queue if it does not exist. Returns at once."""
@@ -67,15 +70,14 @@ class Publisher(TablePublisher):
             self._thread.put(lambda: self._try(lambda connection: self._declare(connection, {queue})))
 
     def notify(self, lanes: Sequence[str], due: float | None) -> None:
-        """Wakes consumers: somebody else has published these events. ``lanes``: the lane of each, or its stream.
-        ``due``: by ``time.monotonic``. Returns at once."""
+        """Wakes the consumers of events that another connection has published. ``lanes`` has each event's lane or
+        stream, and ``due`` is by ``time.monotonic``. Does not block."""
         for lane, events in Counter(lanes).items():
             if payload := _payload(lane, events, due):
                 self._thread.put(payload)
 
     def ask(self, act: Callable[[Connection], _T], seconds: float) -> _T:
-        """Calls ``act`` in the publisher's thread, and returns what it does. Raises BrokerError, also if that takes
-        longer."""
+        """Returns the result of ``act``, run in the publisher's thread. Raises BrokerError, also on a timeout."""
         returned: list[_T] = []
         failed: list[Exception] = []
         answered = gate()
@@ -100,7 +102,7 @@ class Publisher(TablePublisher):
     def _work(self, tasks: list[_Task]) -> None:
         calls = [task for task in tasks if isinstance(task, Call)]
         while calls:
-            calls = self._attempt(calls[:SHARED]) + calls[SHARED:]
+            calls = self._attempt(calls[:MAX_CALLS_PER_COMMIT]) + calls[MAX_CALLS_PER_COMMIT:]
         for task in tasks:
             if not isinstance(task, Call | str):
                 task()
@@ -109,17 +111,17 @@ class Publisher(TablePublisher):
             self._try(lambda connection: self._notify(connection.execute, payloads))
 
     def _try(self, do: Callable[[Connection], None]) -> None:
-        """Nobody depends on it."""
-        with suppress(psycopg.Error, PostroomError), self._link.use(TASK_WITHIN) as connection:
+        """Runs ``do`` on a best-effort basis, ignoring database errors."""
+        with suppress(psycopg.Error, PostroomError), self._link.use(TASK_TIMEOUT) as connection:
             do(connection)
 
     def _attempt(self, calls: list[Call]) -> list[Call]:
-        """Commits these together. Returns those that are to be tried again."""
+        """Commits the calls in one transaction. Returns the calls to retry."""
         try:
             connection = self._link.connection()
             connection.give_up_at(max(call.deadline for call in calls))
             self._declare(connection, {call.queue for call in calls if not is_stream(call.queue)})
-        except Exception as error:  # noqa: BLE001 - raised where it was published
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
             self._link.close()
             return self._again(calls, error)
         calls = take(calls)
@@ -142,22 +144,22 @@ class Publisher(TablePublisher):
                 committed = True
                 for call in calls:
                     call.gate.open()
-        except Exception as error:  # noqa: BLE001 - raised where it was published
-            if committed:  # consumers also look by themselves
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+            if committed:  # consumers also poll
                 self._link.close()
                 return []
             if not connection.usable or (isinstance(error, psycopg.OperationalError) and error.sqlstate is None):
                 self._link.close()
                 for call in calls:
-                    call.doubt(faults.sentence(error, self._server), error)
+                    call.doubt(faults.explain(error, self._server), error)
                     call.gate.open()
                 return []
             for call in calls:
                 call.taken = False
-            if getattr(error, "sqlstate", None) in _AGAIN:
+            if getattr(error, "sqlstate", None) in _RECONNECT_STATES:
                 self._link.close()
                 return self._again(calls, error)
-            if len(calls) > 1:  # one may be at fault: each in a transaction of its own
+            if len(calls) > 1:  # retry each call alone, to isolate a bad one
                 return [again for call in calls for again in self._attempt([call])]
             self._fail(calls[0], error)
         return []
@@ -172,18 +174,19 @@ class Publisher(TablePublisher):
         execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
     def _again(self, calls: list[Call], error: Exception) -> list[Call]:
-        """Nothing of these was written. Returns those that have time left, after a pause."""
+        """Handles calls of which nothing was written. Fails them if the error is permanent or their deadlines are
+        near, and returns the others after a pause."""
         now = time.monotonic()
-        left = [] if faults.for_good(error) else [call for call in calls if call.deadline > now + PAUSE]
+        left = [] if faults.is_permanent(error) else [call for call in calls if call.deadline > now + RETRY_INTERVAL]
         for call in calls:
             if call not in left:
                 self._fail(call, error)
         if left:
-            sleep(PAUSE)
+            sleep(RETRY_INTERVAL)
         return left
 
     def _fail(self, call: Call, error: Exception) -> None:
-        call.fail(faults.sentence(error, self._server), error)
+        call.fail(faults.explain(error, self._server), error)
         call.gate.open()
 
 
@@ -194,7 +197,7 @@ def _statement(call: Call) -> str:
 
 
 def _payloads(calls: list[Call]) -> set[str]:
-    """The notifications for these calls. Of delayed events, only for the first."""
+    """Returns the notifications for these calls. Of the delayed events, only the earliest is announced."""
     delays = [call.due for call in calls if call.due is not None and not is_stream(call.queue)]
     ready = [call for call in calls if call.due is None or is_stream(call.queue)]
     lanes = Counter(lane_of(call.queue, each.headers) for call in ready for each in call.messages)
@@ -203,12 +206,11 @@ def _payloads(calls: list[Call]) -> set[str]:
 
 
 def _payload(lane: str, events: int, due: float | None) -> str:
-    """As ``Connection.notify`` has it. Empty if nobody needs to be told: consumers look in time for what is due
-    later."""
+    """Returns a payload for ``Connection.notify``, or an empty string if polling will find the events in time."""
     if due is None or is_stream(lane):
         return notification(lane, events)
     delay = due - time.monotonic()
-    return f"due {max(0.0, delay)}" if delay < SOON else ""
+    return f"due {max(0.0, delay)}" if delay < NOTIFY_HORIZON else ""
 
 
 def _values(calls: list[Call]) -> list[arrays.Array]:

@@ -11,10 +11,9 @@ from postroom.brokers.tables import answers
 from .link import Link
 from .schema import NOW
 
-LONGEST_PAUSE: Final = 0.05
-"""Seconds between looks for answers."""
+MAX_POLL_INTERVAL: Final = 0.05
 
-# $1 sessions, $2 seconds, $3 who asks, $4 queue, $5 event, $6 how it is to be cancelled
+# $1 sessions, $2 seconds, $3 the asker's address, $4 to $6 the question's fields
 _ASK: Final = f"""
 INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
 SELECT session, {NOW} + $2, $3, $4, $5, $6 FROM unnest($1::bigint[]) session
@@ -24,7 +23,7 @@ _FORGET: Final = f"DELETE FROM postroom.questions WHERE session = ANY ($1) AND (
 
 
 def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
-    """As ``Broker.ask``, of these sessions."""
+    """Implements ``Broker.ask`` for these sessions, and polls for their answers."""
     asker = secrets.token_hex(8)
     until = time.monotonic() + seconds
     words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)
@@ -35,7 +34,7 @@ def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float,
     try:
         while left > 0 and time.monotonic() < until:
             time.sleep(pause)
-            pause = min(LONGEST_PAUSE, pause * 1.5)
+            pause = min(MAX_POLL_INTERVAL, pause * 1.5)
             with link.use() as connection:
                 rows = connection.execute(_ANSWERS, (asker,))
             left -= len(rows)

@@ -1,4 +1,4 @@
-"""The table ``replies``: workers insert, and the process that has sent the request collects."""
+"""The table ``replies``. Workers insert rows, and the process that sent the request collects them."""
 
 import secrets
 from typing import Final
@@ -19,18 +19,17 @@ RETURNING seq, id, body, headers
 
 
 class Replies(Listening):
-    """See ``tables.requests.Replies``."""
+    """Implements ``tables.requests.Replies``."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(server)
         self.address = secrets.token_hex(8)
 
     def hear(self) -> list[str]:
-        """Whether there are replies to this address."""
+        """Returns the notifications that concern this address."""
         return [each for each in super().hear() if each in ("", f"reply {self.address}")]
 
     def fetch(self) -> list[tuple[str, Reply]]:
-        """The oldest ones."""
         with faults.as_broker_error(self.server), self.use() as connection:
             rows = connection.execute(_COLLECT, (self.address,))
         return [(identity, Reply(decoded(headers), body)) for _, identity, body, headers in sorted(rows)]

@@ -1,4 +1,4 @@
-"""The table ``results``: statements that come at the same time share a transaction."""
+"""Runs statements on the table ``results``. Concurrent statements share a transaction."""
 
 import itertools
 import re
@@ -17,7 +17,6 @@ from .link import Link
 
 
 def results(server: Server) -> ResultsThread:
-    """The table on this server."""
     link = Link(server)
     return ResultsThread(partial(_carry_out, link), partial(faults.failure, server=server), link.close)
 
@@ -28,7 +27,7 @@ def _carry_out(link: Link, queries: list[Query]) -> None:
 
 
 def _send(connection: Connection, queries: list[Query]) -> None:
-    """The commit is synchronous: a step whose result a crash had undone would run again."""
+    """Runs the queries in one synchronous commit. If a crash undid a checkpoint, its step would run again."""
     try:
         with connection.round_trip() as trip:
             asked = [trip.execute(_within(query.statement), _storable(query.values)) for query in queries]
@@ -51,7 +50,7 @@ def _may_pass_alone(error: psycopg.Error) -> bool:
 
 
 def _storable(values: Sequence[Any]) -> list[Any]:
-    """No text in PostgreSQL may contain NUL."""
+    """Removes NUL characters from the strings, because PostgreSQL cannot store them in text."""
     return [each.replace("\0", "") if isinstance(each, str) else each for each in values]
 
 

@@ -21,26 +21,27 @@ if TYPE_CHECKING:
 from .namespace import within
 
 Statement = tuple[str, Sequence[Any]]
-"""With its values."""
+"""SQL and its parameters."""
 
 
 class Statements:
-    """What a connection remembers for its round trips."""
+    """The prepared statements and type adapters of one connection."""
 
     def __init__(self, driver: "Connection[Any]") -> None:
         self.driver = driver
         self.adapter = Transformer(driver)
         self.names: dict[tuple[str, tuple[int, ...]], bytes] = {}
-        """The prepared ones, by their text and the types of their values."""
+        """The names of the prepared statements, by SQL and parameter types."""
         self.numbers = itertools.count()
 
 
 class RoundTrip:
-    """Transactions that follow one another. Methods raise psycopg.Error.
+    """A pipeline of consecutive transactions. Its methods raise psycopg.Error.
 
-    ``begin``: what each one begins with, behind a pooler. Then nothing is prepared, and if one fails, all that follow
-    fail too. Each is also sent only after the previous one has ended: PgBouncer before 1.21 gives the server's
-    connection to another client as soon as one transaction has ended, even if it has forwarded half of the next."""
+    Behind a pooler, ``begin`` has the statements that open each transaction. Nothing is prepared then, and if one
+    transaction fails, all later ones fail too. Each is also sent only after the previous one has ended: PgBouncer
+    before 1.21 gives the server's connection to another client as soon as one transaction has ended, even if it has
+    forwarded half of the next."""
 
     def __init__(self, statements: Statements, schema: str, begin: Sequence[Statement]) -> None:
         self._statements = statements
@@ -63,7 +64,7 @@ class RoundTrip:
         return self._add(within(statement, self._schema), values, binary)
 
     def commit(self) -> "Result | None":
-        """Ends the current transaction, if there is one, and sends it. The result is there when it is committed."""
+        """Ends and sends the current transaction, if there is one. The returned result arrives after the commit."""
         if not self._open:
             return None
         if self._begin:
@@ -83,19 +84,19 @@ class RoundTrip:
             raise self.error
 
     def abandon(self) -> None:
-        """Something else has failed: the current transaction must not be committed."""
+        """Ends the pipeline after an error in the caller, without committing the current transaction."""
         if self._open:
             self._statements.driver.close()
         else:
             self.end()
 
     def receive(self, until: "Result | None") -> None:
-        """Waits until this result is there; None: all."""
+        """Waits until the result ``until`` has arrived, or all results if it is None."""
         if self._open:
             self._pgconn.send_flush_request()  # otherwise the server keeps its answers until the commit
         try:
             self._statements.driver.wait(self._receiving(until))
-        except BaseException:  # nobody knows what has been done
+        except BaseException:  # the state of the pipeline is unknown
             self._statements.driver.close()
             raise
 
@@ -139,11 +140,11 @@ class RoundTrip:
         self._awaited.popleft().arrived = arrived
         if arrived.status == ExecStatus.FATAL_ERROR and self.error is None:
             self.error = errors.error_from_result(arrived)
-            self._statements.names.clear()  # it may be one that was to be prepared
+            self._statements.names.clear()  # a statement may have failed to be prepared
 
 
 class Result:
-    """What a statement returns. Whoever asks for it waits until it is there. Raises psycopg.Error."""
+    """The future result of a statement. Reading it blocks until it has arrived, and may raise psycopg.Error."""
 
     def __init__(self, trip: RoundTrip, adapter: "abc.Transformer") -> None:
         self._trip = trip
@@ -151,14 +152,13 @@ class Result:
         self.arrived: PGresult | None = None
 
     def fetchall(self) -> list[tuple[Any, ...]]:
-        """All rows."""
         arrived = self._received()
         self._adapter.set_pgresult(arrived)
         return self._adapter.load_rows(0, arrived.ntuples, tuple)
 
     @property
     def rowcount(self) -> int:
-        """How many rows it has returned or changed."""
+        """The number of rows that the statement has returned or changed."""
         return self._received().command_tuples or 0
 
     def _received(self) -> "PGresult":

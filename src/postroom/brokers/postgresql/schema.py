@@ -9,7 +9,7 @@ has marked since. Here a claim writes one row for many events:
 - ``positions``: how far a lane is handed out. The newest row counts. Its snapshot tells which events were committed
   then: numbers are drawn when a row is inserted, so a lower one may be committed later. ``held``: the claims of a
   lane from which one session at a time takes events.
-- ``sessions``: who may hold events. A session that was removed can settle nothing.
+- ``sessions``: the sessions that may hold events. A session that was removed can settle nothing.
 - ``epoch``: one row that shows whether the database has crashed or moved since these were written (``epoch.py``).
 
 Each table has a primary key: without one, a publication for all tables forbids to delete rows.
@@ -32,18 +32,18 @@ from .namespace import lock_number
 SCHEMA: Final = "postroom"
 
 VERSION: Final = 3
-"""Counts the steps by which the tables have grown."""
+"""The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
-"""Old processes go on beside tables that a newer Postroom has upgraded, as each step only adds to them. A step that
-they could not bear raises the version to the next multiple of this, and then they refuse the database."""
+"""Old processes keep working with upgraded tables, because upgrades only add to the schema. An incompatible upgrade
+raises the version to the next multiple of this number, and old processes then refuse the database."""
 
 OLDEST: Final = 140000
-"""The oldest version of PostgreSQL, as ``server_version_num`` has it."""
+"""The oldest supported version of PostgreSQL, in the format of ``server_version_num``."""
 
 NOW: Final = "extract(epoch FROM clock_timestamp())::float8"
 
 DECLARE: Final = "INSERT INTO postroom.queues (name) SELECT unnest($1::text[]) ON CONFLICT DO NOTHING"
-"""Makes queues where they do not exist."""
+"""Creates the queues that do not exist."""
 
 TABLES: Final = f"""
 CREATE TABLE postroom.events (
@@ -162,7 +162,7 @@ CREATE TABLE postroom.shortened (
 CREATE TABLE postroom.version (number int PRIMARY KEY);
 INSERT INTO postroom.version VALUES (1)
 """  # noqa: S608
-"""Those of version 1."""
+"""The tables of version 1."""
 
 UPGRADES: Final[dict[int, tuple[str, ...]]] = {
     1: (
@@ -194,20 +194,19 @@ CREATE UNLOGGED TABLE IF NOT EXISTS postroom.epoch (
         "INSERT INTO postroom.epoch SELECT WHERE NOT EXISTS (SELECT FROM postroom.epoch)",
     ),
 }
-"""The statements that lead from each version to the next, also in a new schema. Prefer new tables to new columns: to
-change a table, the server waits for all transactions that use it. Write ``IF NOT EXISTS``: after somebody has emptied
-all tables, these have no version, and all steps run again."""
+"""The statements that upgrade each version to the next. They also run in a new schema. Prefer new tables to new
+columns, because ALTER TABLE waits for all transactions that use the table. Write ``IF NOT EXISTS``: if all tables are
+truncated, the version is lost, and all upgrades run again."""
 
 
 _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
-"""0 if somebody has emptied all tables of the database."""
+"""Selects the schema's version, which is 0 if all tables were truncated."""
 
 
 def prepare(connection: Connection) -> None:
-    """One query if the tables are as they should be. Any number of processes may do this at once.
+    """Creates or upgrades the tables, and costs one query if they are current. Processes may call it concurrently.
 
-    Raises psycopg.Error, or BrokerError where this role may not make them, and for tables of a newer Postroom.
-    """
+    Raises psycopg.Error, or BrokerError if this role may not create the tables or a newer Postroom has made them."""
     try:
         ((version,),) = connection.execute(_VERSION)
     except errors.UndefinedTable:
@@ -240,8 +239,7 @@ def _make(connection: Connection) -> None:
                 trip.execute(statement)
             trip.execute("INSERT INTO postroom.version SELECT 1 WHERE NOT EXISTS (SELECT FROM postroom.version)")
             ((version,),) = trip.execute(_VERSION).fetchall()
-            # All who publish wait behind a lock of the whole table, also while it waits itself for a long
-            # transaction.
+            # A table lock blocks all publishers, even while it is only waiting for a long transaction.
             trip.execute("SELECT set_config('lock_timeout', '1s', true)")
             for step in range(version, VERSION):
                 for statement in UPGRADES[step]:

@@ -7,11 +7,11 @@ collide with those of existing rows.
 from typing import Final
 
 MARGIN: Final = 10_000
-"""Numbers that are skipped when a sequence is advanced, because others may draw some at the same moment."""
+"""How many numbers are skipped when a sequence is advanced, because other sessions may be drawing from it."""
 
 
 def _highest(table: str, group: str) -> str:
-    """SQL for the highest ``seq`` of a table whose primary key is ``(group, seq)``, with one index lookup a group."""
+    """Returns SQL for the highest ``seq`` of a table with the key ``(group, seq)``: one index lookup per group."""
     last = f"SELECT {group}, seq FROM postroom.{table} {{}} ORDER BY {group} DESC, seq DESC LIMIT 1"  # noqa: S608
     return f"""(
     WITH RECURSIVE ends (name, seq) AS (

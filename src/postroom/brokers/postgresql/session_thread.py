@@ -1,7 +1,6 @@
-"""The thread of a session with PostgreSQL. It owns a connection, and works in turns, one round trip each (``turn``).
-Between them it waits for a command of the loop, a notification, or the next due time. Each second it looks at what
-others have changed.
-"""
+"""The thread of a PostgreSQL session. It owns a connection and works in turns, one round trip each (``turn``).
+Between turns it waits for a command from the loop, a notification, or the next due time. Every second it polls for
+other processes' changes."""
 
 import asyncio
 import math
@@ -24,7 +23,7 @@ from . import claims, liveness, turn
 from .connection import Connection, Server
 from .epoch import RECONNECT_GRACE
 from .expired import delete_expired
-from .faults import for_good, sentence
+from .faults import explain, is_permanent
 from .lanes import is_called, lanes, notification, queue_of, shard_of
 from .link import Listening
 from .namespace import lock_number
@@ -32,28 +31,28 @@ from .schema import DECLARE
 from .sweep import Sweep
 from .turn import Change, Claim, Lane, Subscription, Turn
 
-LOOK: Final = 1.0
-"""Seconds between looks around."""
-LOOK_POOLED: Final = 0.1
-"""The same behind a pooler, which passes no notifications on."""
-PASS_ON: Final = 0.05
-"""Seconds between two calls for help."""
-PROMOTED_AT_ONCE: Final = 500
+POLL_INTERVAL: Final = 1.0
+POOLED_POLL_INTERVAL: Final = 0.1
+"""The poll interval behind a pooler, which does not forward notifications."""
+PASS_ON_INTERVAL: Final = 0.05
+"""The minimum seconds between two notifications that pass events on to other sessions."""
+PROMOTE_BATCH_SIZE: Final = 500
 OVERDUE: Final = 10.0
-"""Seconds. A look for due events begins with those that were due so long ago. Only once in this time it begins with
-the oldest, to find those that were committed later than that."""
-OTHERS_RENEW: Final = 5.0
-"""Seconds that other sessions get to reconnect or renew their leases, after the database has let nobody work."""
+"""Searches for due events normally go back only this many seconds. Once in this interval a search covers all events,
+to find those that were committed long after they were due."""
+RENEWAL_GRACE: Final = 5.0
+"""Seconds that other sessions get to reconnect or renew their leases after the database was unavailable."""
 SILENCE_WITH_KEYS: Final = 2 / 3
 """A session that holds ordered or limited events gives up a silent connection after this share of
 ``RECONNECT_GRACE``, so that its consumer can stop them in time. Any other waits for a whole lease."""
-LEAST_PATIENCE: Final = 2.0
-"""Seconds that the server gets for an answer in any case: this process may have been suspended."""
+MIN_TIMEOUT: Final = 2.0
+"""The minimum seconds that the server gets for an answer, because this process may have been suspended."""
 
 
 class PostgreSQLThread(SessionThread):
-    """See ``SessionThread``. If the connection is lost, all deliveries are void. The next connection registers a new
-    session, which adopts the claims that nobody has released meanwhile and delivers their events again."""
+    """The ``SessionThread`` for PostgreSQL. A lost connection invalidates all deliveries. The next connection
+    registers a new session, which adopts the claims that have not been released meanwhile, and redelivers their
+    events."""
 
     errors = (psycopg.Error, BrokerError)
 
@@ -68,17 +67,17 @@ class PostgreSQLThread(SessionThread):
         self._previous: set[int] = set()  # this consumer's earlier sessions, which may still hold claims
         self._confirmed = 0.0  # when the server last confirmed the session
         self._keys_from = 0.0
-        self._snapshot: str | None = None  # of the last look
+        self._snapshot: str | None = None  # of the last poll
         self._sweep = Sweep()
         self._subscriptions: dict[str, Subscription] = {}
         self._in_hand: dict[int, Claim] = {}
-        self._look_at = self._looked = self._renewed = self._remove_at = 0.0
+        self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
         self._due_at = math.inf
         self._overdue = math.inf
         self._all_at = self._expire_at = self._pass_on_at = 0.0
 
     def takes(self, queue: str) -> list[str]:
-        """Other sessions take the events of the other lanes."""
+        """Returns the queue's lanes that are assigned to this session."""
         subscription = self._subscriptions.get(queue)
         return (
             lanes(queue) if subscription is None else [its.name for its in [*subscription.lanes.values()] if its.mine]
@@ -87,9 +86,9 @@ class PostgreSQLThread(SessionThread):
     def _work(self) -> None:
         connection = self._connection or self._register()
         now = time.monotonic()
-        if now >= self._look_at:
+        if now >= self._poll_at:
             self._set_deadline(connection)
-            self._look_around(connection)
+            self._poll(connection)
         if now >= self._due_at:
             self._set_deadline(connection)
             self._promote(connection)
@@ -101,12 +100,12 @@ class PostgreSQLThread(SessionThread):
         now = time.monotonic()
         lanes = (lane for each in self._subscriptions.values() for lane in each.lanes.values())
         if any(lane.alone and lane.claims for lane in lanes):
-            connection.give_up_at(max(self._confirmed + SILENCE_WITH_KEYS * RECONNECT_GRACE, now + LEAST_PATIENCE))
+            connection.give_up_at(max(self._confirmed + SILENCE_WITH_KEYS * RECONNECT_GRACE, now + MIN_TIMEOUT))
         else:
             connection.give_up_at(now + LEASE)
 
     def _next_work(self) -> float:
-        return 0.0 if self._connection is None or self._wants() else min(self._look_at, self._due_at)
+        return 0.0 if self._connection is None or self._wants() else min(self._poll_at, self._due_at)
 
     def _wants(self) -> bool:
         return any(each.wanted() for each in self._subscriptions.values())
@@ -116,18 +115,18 @@ class PostgreSQLThread(SessionThread):
             self._hear()
 
     def _hear(self) -> bool:
-        """Whether there were notifications."""
+        """Handles the pending notifications, and returns whether there were any."""
         payloads = self._link.hear()
         for payload in payloads:
             self._notified(payload)
         return bool(payloads)
 
     def _notified(self, payload: str) -> None:
-        """As ``Connection.notify`` has them."""
+        """Handles one notification. ``Connection.notify`` lists the payloads."""
         if not payload:
-            self._look_at = 0.0
+            self._poll_at = 0.0
         elif payload.startswith("due "):
-            with suppress(ValueError):  # anybody may notify
+            with suppress(ValueError):  # any client can send a NOTIFY
                 self._due_at = min(self._due_at, time.monotonic() + float(payload[4:]))
         else:
             name, _, called = payload.partition(" ")
@@ -136,10 +135,10 @@ class PostgreSQLThread(SessionThread):
                 self._called(subscription, name, called)
 
     def _called(self, subscription: Subscription, name: str, called: str) -> None:
-        """There are new events in this lane, or, without ``called``, perhaps in all lanes of its queue."""
+        """Handles a notification of new events in the lane ``name``; without ``called``, in its whole queue."""
         lane = subscription.lanes.get(name)
         if lane is None:
-            self._look_at = 0.0  # the first events with keys
+            self._poll_at = 0.0  # the first events with keys
         elif not called:
             for each in subscription.lanes.values():
                 each.empty = False
@@ -151,24 +150,24 @@ class PostgreSQLThread(SessionThread):
                 self._pass_on({name})
 
     def _pass_on(self, lanes: set[str]) -> None:
-        """This session cannot take the events of these lanes. It calls all who share them, but not all the time."""
+        """Notifies all subscribers of lanes whose events this session has no room for. It is rate-limited."""
         now = time.monotonic()
         if self._connection is not None and now >= self._pass_on_at:
-            self._pass_on_at = now + PASS_ON
+            self._pass_on_at = now + PASS_ON_INTERVAL
             self._set_deadline(self._connection)
             for lane in lanes:
                 self._connection.notify(lane)
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
-        why = sentence(error, self._server)
-        if not self._id and for_good(error) and not isinstance(error, liveness.EpochEnded):
+        why = explain(error, self._server)
+        if not self._id and is_permanent(error) and not isinstance(error, liveness.EpochEnded):
             raise BrokerError(why) from error
         registered = self._connection is not None
         self._close()
         if registered:
             self._in_hand.clear()
             for subscription in self._subscriptions.values():
-                subscription.held = subscription.hurried = 0
+                subscription.held = subscription.held_urgent = 0
                 for lane in subscription.lanes.values():
                     lane.claims = 0
                     lane.empty = False
@@ -197,14 +196,14 @@ class PostgreSQLThread(SessionThread):
         connection.execute(turn.SUBSCRIBE, (registration.session, queues))
         now = time.monotonic()
         if self._registration is not None:
-            self._remove_at = now + OTHERS_RENEW  # the other consumers have probably lost their connections too
+            self._remove_at = now + RENEWAL_GRACE  # the other consumers have probably lost their connections too
             if not registration.continues(self._registration):
                 self._previous.clear()  # other consumers may have these ids now
                 self._post(self._session.rewound)
         self._connection, self._id, self._registration = connection, registration.session, registration
         self._keys_from = now + registration.keys_in
-        self._confirmed = self._renewed = self._looked = began
-        self._look_at = self._sweep.due = 0.0
+        self._confirmed = self._renewed = self._polled = began
+        self._poll_at = self._sweep.due = 0.0
         self._snapshot = None
         self._entered()
         return connection
@@ -215,7 +214,7 @@ class PostgreSQLThread(SessionThread):
         results = [command.act(current) for command in self._take_commands()]
         current.run()
         if current.subscribed:
-            self._look_at = 0.0  # a new queue may be paused, or have lanes for keys
+            self._poll_at = 0.0  # a new queue may be paused, or have lanes for keys
         if current.deliveries:
             self._post(self._session.arrived, current.deliveries)
         if current.more:
@@ -223,19 +222,19 @@ class PostgreSQLThread(SessionThread):
         self._carried_out([each.outcome() if isinstance(each, Change) else each for each in results])
 
     def _promote(self, connection: Connection) -> None:
-        """Delayed events that are due become ready."""
+        """Makes the delayed events that are due ready, and notifies their lanes."""
         rows = connection.execute(
-            claims.PROMOTE, (lock_number(self._server.schema, "promote"), PROMOTED_AT_ONCE, self._overdue)
+            claims.PROMOTE, (lock_number(self._server.schema, "promote"), PROMOTE_BATCH_SIZE, self._overdue)
         )
         for lane, count in rows:
             connection.notify(notification(lane, count))
-        if sum(count for _, count in rows) == PROMOTED_AT_ONCE:
+        if sum(count for _, count in rows) == PROMOTE_BATCH_SIZE:
             self._all_at = 0.0  # there may be more, which are as old
-        self._look_at = 0.0
+        self._poll_at = 0.0
 
-    def _look_around(self, connection: Connection) -> None:
+    def _poll(self, connection: Connection) -> None:
         now = time.monotonic()
-        self._look_at = now + (LOOK if connection.direct else LOOK_POOLED)
+        self._poll_at = now + (POLL_INTERVAL if connection.direct else POOLED_POLL_INTERVAL)
         self._overdue = OVERDUE
         if now >= self._all_at:
             self._overdue = math.inf
@@ -244,13 +243,13 @@ class PostgreSQLThread(SessionThread):
             self._adopt(connection)
         self._read_changes(connection, now)
         now = time.monotonic()
-        if now >= self._renewed + liveness.RENEW:
+        if now >= self._renewed + liveness.RENEW_INTERVAL:
             connection.execute(liveness.RENEW_LEASE, (self._id, LEASE))
             self._renewed = now
-        if now >= self._looked + LEASE - liveness.RENEW:
-            # Perhaps somebody had locked a table. Then the others could not renew their leases either.
-            self._remove_at = now + OTHERS_RENEW
-        self._looked = now
+        if now >= self._polled + LEASE - liveness.RENEW_INTERVAL:
+            # A table may have been locked. Then the other sessions could not renew their leases either.
+            self._remove_at = now + RENEWAL_GRACE
+        self._polled = now
         if now >= self._remove_at:
             for lane in liveness.remove_dead(connection, self._id):
                 self._notified(lane)
@@ -260,7 +259,7 @@ class PostgreSQLThread(SessionThread):
             self._sweep_lanes(connection)
 
     def _adopt(self, connection: Connection) -> None:
-        """Takes over what this consumer held before it lost its connection, and delivers it again."""
+        """Takes over the claims of this consumer's previous sessions, and redelivers their events."""
         began = time.monotonic()
         adopted, self._previous = liveness.adopt(connection, self._id, self._previous)
         if adopted and not self._previous:
@@ -276,7 +275,7 @@ class PostgreSQLThread(SessionThread):
             self._subscriptions[queue].paused = False  # a pause is reported again, so that these go back
 
     def _sweep_lanes(self, connection: Connection) -> None:
-        """Of the sessions that share a queue, the first sweeps it."""
+        """Sweeps the queues of which this session is the first subscriber."""
         first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
         if first:
             for lane in self._sweep.run(connection, [name for each in first for name in each.lanes]):
@@ -286,7 +285,7 @@ class PostgreSQLThread(SessionThread):
                     connection.notify(lane)
 
     def _read_changes(self, connection: Connection, now: float) -> None:
-        """What others have changed since the last look. Raises Lost."""
+        """Reads what other processes have changed since the last poll. Raises Lost if the session was removed."""
         subscribed = {each.queue: each for each in self._subscriptions.values() if each.prefetch}
         empty = {
             lane.name: lane
@@ -329,8 +328,8 @@ class PostgreSQLThread(SessionThread):
             self._ask(*question)
 
     def _share(self, subscription: Subscription) -> None:
-        """Divides the lanes of keys among the sessions. All of them come to the same result. Until they have, a lane
-        is taken from by one session at a time nevertheless."""
+        """Divides the exclusive lanes among the queue's sessions by rank. All sessions compute the same assignment.
+        Until they agree, the claim statement still keeps each lane to one session at a time."""
         lost = set()
         for name in lanes(subscription.queue):
             lane = subscription.lanes.get(name)
@@ -341,7 +340,7 @@ class PostgreSQLThread(SessionThread):
             mine = shard_of(name) % subscription.sessions == subscription.rank
             if lane.mine and not mine and lane.claims:
                 lost.add(name)
-            lane.empty = lane.empty and lane.mine  # no look has covered it while it was another session's
+            lane.empty = lane.empty and lane.mine  # no poll has covered it while it was another session's
             lane.mine = mine
         if lost:
             gone = {seq for seq, claim in self._in_hand.items() if claim.lane in lost}

@@ -1,4 +1,4 @@
-"""How commands look at the tables and change them: see ``tables.broker.Statements``.
+"""The SQL for inspecting and administering queues: see ``tables.broker.Statements``.
 
 While any session keeps a transaction open, events that are done leave their rows behind. So nothing here reads a lane
 from its beginning. What is ready is found as a claim finds it: in claims without a holder, among those that were
@@ -17,7 +17,7 @@ from .liveness import IS_DEAD
 from .schema import NOW
 
 EXACT: Final = 10_000
-"""Larger numbers are estimated."""
+"""Counts up to this number are exact, and larger ones are estimates."""
 
 _FEW: Final = f"LIMIT {EXACT}"
 _MESSAGE: Final = "id, body, headers, published"
@@ -27,8 +27,8 @@ _SUFFIXES: Final = f"unnest('{{{','.join(SUFFIXES)}}}'::text[]) suffix"
 
 
 def _positions(queues: str) -> str:
-    """SQL that begins a query: ``positions`` has the lanes of these queues, an array, and how far each is handed
-    out. ``dead`` has the sessions that are."""
+    """Returns a WITH clause. Its ``positions`` has the lanes of ``queues``, an SQL array, and how far each has been
+    handed out. Its ``dead`` has the dead sessions."""
     return f"""
 WITH dead AS MATERIALIZED (
     SELECT id FROM postroom.sessions WHERE {IS_DEAD}
@@ -54,8 +54,8 @@ _AHEAD: Final = "postroom.events e WHERE e.lane = positions.lane AND e.seq > pos
 
 
 def _ready(each: str, most: str = _FEW) -> str:
-    """SQL for the ready events of all positions. ``each`` ends the query for each position and kind,
-    ``most`` is for ``late``."""
+    """Returns SQL for the ready events of all positions. ``each`` is appended to each subquery, and ``most`` is
+    passed to ``late``."""
     return f"""(
     SELECT e.* FROM positions, LATERAL (SELECT * FROM {_AHEAD} {each}) e
     UNION ALL
@@ -72,8 +72,8 @@ def _ready(each: str, most: str = _FEW) -> str:
 
 
 def _count(rows: str) -> str:
-    """SQL that counts ``rows``: ``TABLE WHERE …``, which an index has in the order of ``seq``. If there are many, it
-    looks in 100 places how close their numbers are to each other."""
+    """Returns SQL that counts ``rows``, which has the form ``TABLE WHERE …`` and an index in the order of ``seq``.
+    Large counts are estimated from the density of the numbers at 100 places."""
     return f"""(
 SELECT CASE WHEN few.n <= {EXACT} THEN few.n ELSE few.n + (
     SELECT sum(CASE WHEN part.n < 100 THEN part.n ELSE 100.0 * (stop - start) / (part.last - start) END)
@@ -88,7 +88,7 @@ FROM (SELECT count(*) AS n, max(seq) AS last FROM (SELECT seq FROM {rows} ORDER 
 
 
 def _count_delayed(which: str) -> str:
-    """SQL that counts delayed events. If there are many, it counts those in 100 pages of the table."""
+    """Returns SQL that counts delayed events. Large counts are estimated from 100 pages of the table."""
     return f"""(
 SELECT CASE WHEN few.n <= {EXACT} THEN few.n ELSE greatest(few.n, (
     SELECT sum(part.n) * pages / 100
@@ -104,13 +104,12 @@ FROM (SELECT count(*) AS n FROM (SELECT FROM postroom.delayed WHERE {which} ORDE
 
 
 def _next(start: str) -> str:
-    """SQL for the first queue from ``start`` to ``stop`` that has events."""
+    """Returns SQL for the first queue from ``start`` to ``stop`` that has events."""
     first = f"(SELECT lane FROM postroom.{{}} WHERE lane >= {start} AND lane < stop ORDER BY lane LIMIT 1)"  # noqa: S608
     return f"split_part(least({first.format('events')}, {first.format('delayed')}), '#', 1)"
 
 
-# Who inserts events need not declare the queue. Between the queues that are known, this leaps from one such to the
-# next.
+# A program may insert events without declaring their queue. A skip scan between the known names finds such queues.
 _QUEUES: Final = f"""
 WITH RECURSIVE known AS (
     SELECT name FROM postroom.queues
@@ -173,7 +172,7 @@ FROM postroom.claims, unnest(seqs) number, LATERAL (
 WHERE claims.lane IN (SELECT lane FROM positions) AND NOT {_FREE}
 """  # noqa: S608
 HOLDERS: Final = f"{_OF_ONE} SELECT holder {_IN_HAND}"
-"""The sessions that have the event with the id $2 in hand."""
+"""Selects the sessions that hold the event with the id $2."""
 FIND: Final = f"""
 {_OF_ONE}
 SELECT 'in hand', NULL::float8, headers, e.lane, e.seq, holder {_IN_HAND}
@@ -184,7 +183,7 @@ SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, header
 FROM positions, LATERAL (
     SELECT * FROM postroom.delayed d WHERE d.lane = positions.lane AND d.id = $2 OFFSET 0) e
 """  # noqa: S608
-"""As ``find``, without dead letters. Then lane, number, session: a delayed event has no lane."""
+"""Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder."""
 
 STATEMENTS: Final = Statements(
     queues=_QUEUES,

@@ -1,4 +1,4 @@
-"""Streams, and the thread that reads them for all who wait."""
+"""Reads streams. One thread and one connection serve all readers of a process."""
 
 import asyncio
 import logging
@@ -20,16 +20,16 @@ from .connection import Connection, Server
 from .expired import delete_expired
 from .link import Listening
 
-LOOK_EVERY: Final = 0.5
-"""Seconds. Nothing wakes readers for what other programs publish."""
-LOOK_POOLED: Final = 0.2
-"""The same behind a pooler, where nothing ever wakes them."""
-SILENT: Final = 3.0
+POLL_INTERVAL: Final = 0.5
+"""Seconds between polls, which find the entries that other programs insert without a notification."""
+POOLED_POLL_INTERVAL: Final = 0.2
+"""The poll interval behind a pooler, which does not forward notifications."""
+SILENCE_TIMEOUT: Final = 3.0
 """Seconds without an answer, after which the connection counts as lost."""
 
 
-class Look(Struct, eq=False):
-    """What somebody waits for. ``act`` returns nothing as long as there is nothing."""
+class PendingRead(Struct, eq=False):
+    """A read that waits for entries. ``act`` queries for them, and ``found`` gets the first non-empty result."""
 
     stream: str
     act: Callable[[Connection], list[Entry]]
@@ -37,7 +37,7 @@ class Look(Struct, eq=False):
     new: bool = True
 
     def attempt(self, connection: Connection) -> None:
-        """Looks now. Raises psycopg.Error."""
+        """Queries once, and resolves the future if there are entries. Raises psycopg.Error."""
         self.new = False
         try:
             entries = self.act(connection)
@@ -48,62 +48,62 @@ class Look(Struct, eq=False):
                 self.found.set_result(entries)
 
     def fail(self, error: BrokerError) -> None:
-        """There will be nothing, unless it was found before."""
+        """Fails the read, unless it has already finished."""
         if not self.found.done() and self.found.set_running_or_notify_cancel():
             self.found.set_exception(error)
 
 
-class Streams(Watch[Listening, Look]):
-    """All who wait for entries share one connection."""
+class Streams(Watch[Listening, PendingRead]):
+    """The thread that runs the pending reads of all readers on one connection."""
 
     def __init__(self, server: Server) -> None:
         super().__init__("postroom-streams", Listening(server))
         self.heard = 0.0
-        """When the server has answered last, by ``time.monotonic``."""
+        """When the server last answered, by ``time.monotonic``."""
         self._server = server
-        # The thread's own.
+        # Only the thread uses these.
         self._connection: Connection | None = None
-        self._looks: list[Look] = []
-        self._look_at = self._expire_at = 0.0
+        self._reads: list[PendingRead] = []
+        self._poll_at = self._expire_at = 0.0
         self._trouble = Trouble(logging.getLogger("postroom.postgresql"))
 
-    def _look(self, new: list[Look], heard: Collection[str]) -> float | None:
-        self._looks = [look for look in [*self._looks, *new] if not look.found.done()]
-        if not self._looks:
+    def _look(self, new: list[PendingRead], heard: Collection[str]) -> float | None:
+        self._reads = [read for read in [*self._reads, *new] if not read.found.done()]
+        if not self._reads:
             return None
         try:
             with self._channel.use() as connection:
                 now = time.monotonic()
-                if connection is not self._connection or now >= self._look_at:
+                if connection is not self._connection or now >= self._poll_at:
                     self._connection = connection
-                    self._look_at = now + (LOOK_EVERY if connection.direct else LOOK_POOLED)
-                    heard = [look.stream for look in self._looks]
-                for look in self._looks:
-                    if look.new or look.stream in heard:
-                        look.attempt(connection)
+                    self._poll_at = now + (POLL_INTERVAL if connection.direct else POOLED_POLL_INTERVAL)
+                    heard = [read.stream for read in self._reads]
+                for read in self._reads:
+                    if read.new or read.stream in heard:
+                        read.attempt(connection)
                 if now >= self._expire_at:
                     self._expire_at = now + delete_expired(connection)
         except (psycopg.Error, BrokerError) as error:
             return self._failed(error)
         self.heard = time.monotonic()
         self._trouble.over(self._server.shown)
-        return max(0.0, self._look_at - time.monotonic())
+        return max(0.0, self._poll_at - time.monotonic())
 
     def _failed(self, error: Exception) -> float:
         failure = faults.failure(error, self._server)
-        mistake = failure.permanent and not self.heard
-        for look in self._looks if mistake else ():
-            look.fail(failure)
-        return self._trouble.rest(str(failure), told=mistake)
+        fatal = failure.permanent and not self.heard
+        for read in self._reads if fatal else ():
+            read.fail(failure)
+        return self._trouble.failed(str(failure), reported=fatal)
 
     def _rest(self) -> None:
         super()._rest()
-        if self._looks:
+        if self._reads:
             self._thread.put(None)  # connects again
 
 
 class Reader:
-    """See ``brokers.base.StreamReader``."""
+    """Implements ``brokers.base.StreamReader``."""
 
     def __init__(self, streams: Streams, stream: str, start: int | None, age: float) -> None:
         self._streams = streams
@@ -116,17 +116,16 @@ class Reader:
 
     @property
     def lost_since(self) -> float | None:
-        """Since when the server has not answered, if that is longer than usual."""
+        """When the server stopped answering, or None unless a read has waited for longer than ``SILENCE_TIMEOUT``."""
         if self._waits_since is None:
             return None
         silent_since = max(self._waits_since, self._streams.heard)
-        return silent_since if time.monotonic() - silent_since > SILENT else None
+        return silent_since if time.monotonic() - silent_since > SILENCE_TIMEOUT else None
 
     async def read(self) -> list[Entry]:
-        """As ``StreamReader.read``."""
         found: Future[list[Entry]] = Future()
         self._waits_since = time.monotonic()
-        self._streams.add(Look(self._stream, self._look, found))
+        self._streams.add(PendingRead(self._stream, self._look, found))
         try:
             entries = await asyncio.wrap_future(found)
         finally:
@@ -135,11 +134,11 @@ class Reader:
         return entries
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Does nothing, because the connection is shared."""
 
     def _look(self, connection: Connection) -> list[Entry]:
-        """In the thread. Raises StreamChanged if the entry that was read last is not there any more: then others may
-        be missing too."""
+        """Queries for new entries, in the shared thread. Raises StreamChanged if the entry that was read last is
+        gone, because later ones may be missing too."""
         last = self._last
         if self._after is None:
             self._after = offsets.before(connection, self._stream, time.monotonic() - self._since)

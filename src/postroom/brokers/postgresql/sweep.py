@@ -19,12 +19,11 @@ from .lanes import queue_of
 log = logging.getLogger("postroom.postgresql")
 
 INTERVAL: Final = 10.0
-"""The least number of seconds between two sweeps of a session."""
+"""The minimum seconds between two sweeps of a session."""
 SHARE: Final = 0.01
-"""The share of its time that a session spends sweeping, at most."""
+"""The maximum share of its time that a session spends sweeping."""
 TIMEOUT: Final = "1s"
-"""A search reads past deleted rows that an old transaction keeps. If they are millions, it gives up until the
-next."""
+"""The statement timeout of a sweep, which may have to read past millions of dead rows during a long transaction."""
 
 _CLAIMED: Final = """
 SELECT unnest(seqs) FROM postroom.claims c
@@ -45,7 +44,7 @@ SELECT lane, number FROM {_POSITIONS}, LATERAL (
 ) unreachable WHERE number > 0
 """  # noqa: S608
 
-# A look for new events sees only those that this server has committed itself. $1 lanes
+# A poll for new events sees only those that this server has committed itself. $1 lanes
 _WAITING: Final = """
 SELECT name FROM unnest($1::text[]) name WHERE (
     SELECT true FROM postroom.events WHERE lane = name AND seq > coalesce((
@@ -113,7 +112,7 @@ def unreachable(connection: Connection) -> dict[str, int]:
 
 
 def _repair(connection: Connection, lane: str) -> None:
-    """Commits asynchronously, as a claim does: the epoch that follows a crash makes all events ready anyway."""
+    """Makes a lane's unreachable events ready. The commit is asynchronous: a crash makes all events ready anyway."""
     with connection.round_trip() as trip:
         trip.execute(claims.LOCK, (claims.lock_of(connection.server.schema, lane),))
         trip.execute(_REPAIR, ([lane],))

@@ -1,9 +1,8 @@
-"""Publishing in a transaction of the user's, on the user's own connection: one INSERT.
+"""Publishes inside the application's transaction, with one INSERT on the application's own connection.
 
-That connection may lead elsewhere: to the database of a test, to a copy, to a replica. Each INSERT compares when its
-server was started, and the name of the database, with what the broker's own connection says. What it does not insert
-belongs in the outbox of that database.
-"""
+That connection may lead to another database: a test database, a copy or a replica. So each INSERT compares its
+server's start time and database name with those of the broker's own connection. If they differ, it inserts nothing,
+and the events belong in that database's outbox."""
 
 import math
 import time
@@ -26,15 +25,15 @@ from .namespace import within
 from .publish import Publisher
 from .schema import NOW
 
-ASKED_FOR: Final = 2.0
-"""Seconds that a user's transaction waits for the broker's own connection, which is made for the first publish. If
-there is no outbox, it waits as long as any publish."""
+CHECK_TIMEOUT: Final = 2.0
+"""Seconds that the application's transaction waits for the broker's own connection, which is opened for the first
+publish. Without an outbox, the publish timeout applies instead."""
 
-AGAIN: Final = 60.0
-"""Seconds after which a connection that leads elsewhere is looked at again."""
+RECHECK_INTERVAL: Final = 60.0
+"""Seconds after which a connection to another database is checked again."""
 
-UNANSWERED: Final = 5.0
-"""The same, if the broker did not say where it is."""
+UNANSWERED_RECHECK_INTERVAL: Final = 5.0
+"""Seconds until the next check if the broker's own connection did not answer."""
 
 _STARTED: Final = "CAST(extract(epoch FROM pg_postmaster_start_time()) AS text)"
 _WHERE: Final = f"SELECT {_STARTED}, current_database()"
@@ -66,28 +65,27 @@ _TABLES: Final = {
 _ROW: Final = "(CAST(%s AS float8), %s, %s, CAST(%s AS text), CAST(%s AS bytea))"
 
 
-class _Target(Struct, frozen=True):
-    """Where a connection leads, as far as is known until ``again``. ``here``: to the broker, as it was started at
-    this time (None: at any time) and under this name. None if it leads elsewhere."""
+class _Checked(Struct, frozen=True):
+    """The cached result of checking a connection, valid until ``again``. ``here`` is the broker's start time (None
+    matches any) and database name, or None if the connection leads to another database."""
 
     here: tuple[str | None, str] | None
     again: float = math.inf
 
 
 class Transactions:
-    """See ``brokers.base.Transactions``."""
+    """Implements ``brokers.base.Transactions``."""
 
     def __init__(self, server: Server, publisher: Publisher, timeout: float) -> None:
         self._timeout = timeout
         self._server = server
         self._publisher = publisher
         self._address = conninfo_to_dict(server.conninfo)
-        self._targets: dict[ConnectionTarget, _Target] = {}
+        self._targets: dict[ConnectionTarget, _Checked] = {}
 
     def insert(
         self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
     ) -> Callable[[], None] | None:
-        """As ``brokers.base.Transactions``."""
         table = "entries" if is_stream(queue) else "delayed" if delay > 0 else "events"
         values: list[Any] = [delay] if table == "delayed" else []
         its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
@@ -99,7 +97,6 @@ class Transactions:
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
     def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
-        """As ``brokers.base.Transactions``."""
         if not self._if_here(place, execute, _MAY_CANCEL, [self._server.schema]):
             return False
         how = Cancelling.ANY if running else Cancelling.UNSTARTED
@@ -108,11 +105,9 @@ class Transactions:
         return True
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
-        """As ``brokers.base.Transactions``."""
         return self._if_here(place, execute, _SAME, [])
 
     def is_at(self, place: ConnectionTarget) -> bool:
-        """As ``brokers.base.Transactions``."""
         hosts = str(self._address.get("host") or "").split(",")
         ports = [port or "5432" for port in str(self._address.get("port") or "").split(",")]
         on_its_host = place.host in hosts or (hosts == [""] and place.host.startswith("/"))
@@ -128,25 +123,26 @@ class Transactions:
             if _any_row(execute, statement, [*values, *target.here]):
                 return True
         # This is the first use, or the server was started again.
-        target = self._targets[place] = self._look(place, execute)
+        target = self._targets[place] = self._check(place, execute)
         return target.here is not None and _any_row(execute, statement, [*values, *target.here])
 
-    def _look(self, place: ConnectionTarget, execute: Execute) -> _Target:
-        """Raises BrokerError if the broker does not say where it is, and the event has nowhere else to go."""
+    def _check(self, place: ConnectionTarget, execute: Execute) -> _Checked:
+        """Checks whether a connection leads to the broker. Raises BrokerError if that cannot be determined and there
+        is no outbox."""
         outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
-            (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), ASKED_FOR if outbox else self._timeout)
+            (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), CHECK_TIMEOUT if outbox else self._timeout)
         except BrokerError:
             # The server may only refuse new connections, while the user's still works.
-            again, by_name = time.monotonic() + UNANSWERED, (None, place.database)
+            again, by_name = time.monotonic() + UNANSWERED_RECHECK_INTERVAL, (None, place.database)
             if self.is_at(place) and _any_row(execute, _MAY_INSERT, [self._server.schema, *by_name]):
-                return _Target(by_name, again)
+                return _Checked(by_name, again)
             if not outbox:
                 raise
-            return _Target(None, again)
+            return _Checked(None, again)
         if _any_row(execute, _MAY_INSERT, [self._server.schema, *here]):
-            return _Target(here)
-        return _Target(None, time.monotonic() + AGAIN)
+            return _Checked(here)
+        return _Checked(None, time.monotonic() + RECHECK_INTERVAL)
 
 
 def _any_row(execute: Execute, statement: str, values: Sequence[Any]) -> bool:

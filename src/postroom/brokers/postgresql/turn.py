@@ -1,7 +1,6 @@
 """A turn of a session: one round trip, in which it claims new events and settles others.
 
-The claims go first, so that their events arrive while the server waits for the disk to have what was settled.
-"""
+The claims go first, so that their events arrive while the server flushes the settlements to disk."""
 
 import itertools
 import logging
@@ -14,7 +13,7 @@ from msgspec import Struct
 from postroom.brokers.base import Delivery
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
-from postroom.brokers.tables.publish import SOON
+from postroom.brokers.tables.publish import NOTIFY_HORIZON
 from postroom.errors import BrokerError
 from postroom.policy.urgent import most_urgent
 from postroom.wire.message import Headers, Message
@@ -39,7 +38,7 @@ UNSUBSCRIBE: Final = "DELETE FROM postroom.subscriptions WHERE session = $1 AND 
 
 
 class Claim(Struct, eq=False):
-    """A row of ``claims`` that this session holds. ``left``: how many of its events are in hand."""
+    """A row of ``claims`` that this session holds. ``left`` counts its unsettled events."""
 
     id: int
     lane: str
@@ -47,9 +46,12 @@ class Claim(Struct, eq=False):
 
 
 class Lane(Struct, eq=False):
-    """``alone``: one session at a time takes its events. ``empty``: nothing was there for this session at the last
-    look. ``blocked``: the reason was a pause or another session's claim, so the next look tries again. ``mine``: this
-    session claims events of it; if not, others wait until ``claims`` is 0."""
+    """This session's view of a lane (see ``lanes.py``).
+
+    - ``alone``: only one session at a time may hold its events.
+    - ``empty``: the last claim or poll found nothing more for this session.
+    - ``blocked``: the cause was a pause or another session's claim, so the next poll tries again.
+    - ``mine``: the lane is assigned to this session. If it is not, its new owner waits until ``claims`` is 0."""
 
     name: str
     alone: bool
@@ -60,38 +62,37 @@ class Lane(Struct, eq=False):
 
     @property
     def urgent(self) -> bool:
-        """Its events are urgent."""
         return self.name.endswith(URGENT)
 
 
 class Subscription(TableSubscription, kw_only=True):
-    """The ``lanes`` by their names."""
+    """The state of a subscription on PostgreSQL, with its ``lanes`` by name."""
 
     lanes: dict[str, Lane]
     keyed: bool = False
-    """The lanes of keys count too."""
+    """Whether the session also consumes the lanes of events with keys."""
     rank: int = 0
-    """This session's place among those that share the queue, of which there are ``sessions``."""
+    """This session's index among the queue's subscribers, of which there are ``sessions``."""
     sessions: int = 1
     keys_held_back: bool = False
-    """A new epoch has just begun, and consumers of the previous one may still run events with keys."""
+    """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
 
     def room(self, lane: Lane) -> int:
-        """How many events of this lane may be claimed."""
+        """Returns how many events of this lane may be claimed."""
         free = self.prefetch - self.held
-        return self.beyond - self.hurried if free <= 0 and lane.urgent else free
+        return self.beyond - self.held_urgent if free <= 0 and lane.urgent else free
 
     def wanted(self) -> list[Lane]:
-        """The lanes in which there may be events for this session."""
-        if self.paused or (self.held >= self.prefetch and self.hurried >= self.beyond):
+        """Returns the lanes from which it is worth claiming now."""
+        if self.paused or (self.held >= self.prefetch and self.held_urgent >= self.beyond):
             return []
         lanes = [lane for lane in self.lanes.values() if lane.mine and not lane.empty and self.room(lane) > 0]
         return [lane for lane in lanes if not lane.alone] if self.keys_held_back else lanes
 
 
 class Change(Struct, eq=False):
-    """A statement that settles something. ``queue`` is notified when it is committed. ``moves``: the number and the
-    claim of the event that it takes out of its lane. ``error``: why the database has refused its values."""
+    """A statement that a command has asked for. ``queue`` is the notification to send after its commit. ``moves`` is
+    the number and claim of the event that it removes from its lane. ``error`` is set if the database refuses it."""
 
     statement: str
     values: Sequence[Any]
@@ -101,13 +102,13 @@ class Change(Struct, eq=False):
     error: BrokerError | None = None
 
     def outcome(self) -> bool | BrokerError:
-        """Whether it has changed a row, or its error, once the turn is over."""
+        """Returns the error, or else whether the statement has changed a row. Call it after the turn."""
         return self.error or (self.result is not None and self.result.rowcount == 1)
 
 
 class Turn:
-    """Collects what the session's loop asks for, then does it. ``in_hand``: the claims of the events that the session
-    holds, by their numbers. ``deliveries`` is for afterwards."""
+    """Implements ``tables.commands.Turn``: collects the commands' statements, and sends them in ``run``. ``in_hand``
+    maps the numbers of the held events to their claims. Read ``deliveries`` after ``run``."""
 
     _numbers = itertools.count(1)
 
@@ -129,10 +130,9 @@ class Turn:
         self.more: set[str] = set()
         """Lanes that may have more events than this session can take."""
 
-    # What a command may ask for.
+    # The methods for commands.
 
     def acknowledge(self, seqs: dict[str, list[int]]) -> bool:
-        """These events, by queue, are done."""
         for queue, numbers in seqs.items():
             for seq in numbers:
                 lane = self._let_go(queue, seq)
@@ -140,7 +140,6 @@ class Turn:
         return True
 
     def give_back(self, seqs: dict[str, list[int]]) -> bool:
-        """These events, by queue, were not started: they go back to where they were, and nothing is counted."""
         for queue, numbers in seqs.items():
             by_claim: dict[Claim, list[int]] = {}
             for seq in numbers:
@@ -155,27 +154,24 @@ class Turn:
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> Change:
-        """Replaces an event by a copy with these headers, due in ``delay`` seconds."""
         if delay > 0:
-            return self._move(claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < SOON else None)
+            return self._move(
+                claims.DELAY, seq, (encoded(headers), delay), f"due {delay}" if delay < NOTIFY_HORIZON else None
+            )
         return self._move(claims.REQUEUE, seq, (encoded(headers),), queue)
 
     def bury(self, queue: str, seq: int, headers: Headers) -> Change:
-        """Moves an event to the dead letters, with these headers."""
         return self._move(claims.BURY, seq, (encoded(headers), queue))
 
     def note(self, seq: int, headers: Headers) -> Change:
-        """Writes these headers onto an event, which stays in hand."""
         return self._change(claims.NOTE, (self._session, self._in_hand[seq].lane, seq, encoded(headers)))
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
-        """Puts a reply where the caller of a request looks for it, until ``expires``, in seconds since the epoch."""
         values = caller, identity, expires, encoded(reply.headers), reply.body
         self._change(REPLY, values, f"reply {caller}")
         return True
 
     def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> bool:
-        """Claims events of the queue, up to ``prefetch``; 0 ends the subscription."""
         self.subscribed = True
         known = self._subscriptions.get(queue)
         if prefetch == 0:
@@ -185,7 +181,7 @@ class Turn:
             return True
         if known is None:
             lanes = {name: Lane(name, alone=limited) for name in (queue, beside(queue))}
-            # The session's next look, which follows at once, decides about keys.
+            # The session's next poll, which follows at once, decides about keys.
             known = self._subscriptions[queue] = Subscription(queue, lanes=lanes, keys_held_back=True)
         if known.prefetch == 0:
             known.paused = False  # if it is paused, the session's thread will find that and report it
@@ -324,13 +320,13 @@ class Turn:
                 self._notify.add(change.queue)
 
     def _let_go(self, queue: str, seq: int) -> str:
-        """An event leaves the hand. Returns its lane."""
+        """Stops counting an event as held, and returns its lane."""
         claim = self._in_hand.pop(seq)
         claim.left -= 1
         subscription = self._subscriptions[queue]
         subscription.held -= 1
-        if subscription.hurried and claim.lane.endswith(URGENT):
-            subscription.hurried -= 1
+        if subscription.held_urgent and claim.lane.endswith(URGENT):
+            subscription.held_urgent -= 1
         if claim.lane not in self._done:
             self._done[claim.lane] = [], []
         if not claim.left:
@@ -357,7 +353,7 @@ class Turn:
 
 
 def _shares(subscription: Subscription) -> Iterable[tuple[Lane, int]]:
-    """The lanes to claim from, each with the number of events."""
+    """Divides the free prefetch among the lanes. Returns each lane with the number of events to claim from it."""
     lanes = subscription.wanted()
     if not lanes:
         return ()

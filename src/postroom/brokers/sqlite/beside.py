@@ -1,5 +1,5 @@
-"""The folders and files that Postroom makes beside the database. Whoever may write the database may use them, and
-root gives them to its owner, as SQLite does with its own files."""
+"""Creates folders and files beside the database. They get the database's permissions and, if root creates them, its
+owner, as SQLite's own files do."""
 
 import os
 from contextlib import suppress
@@ -7,8 +7,7 @@ from pathlib import Path
 
 
 def folder(path: str, suffix: str) -> Path:
-    """The folder beside the database at ``path`` whose name has this suffix. Makes it if it does not exist. Raises
-    OSError."""
+    """Returns the folder at the database's ``path`` plus ``suffix``, creating it if necessary. Raises OSError."""
     place = Path(f"{path}{suffix}")
     if not place.is_dir():
         mode = _mode(path)

@@ -1,4 +1,4 @@
-"""``SQLiteBroker``: publishes, and does what people and commands do with queues. ``session_thread`` consumes."""
+"""``SQLiteBroker``, which publishes events and administers queues. ``session_thread`` consumes them."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from postroom.brokers.base import AnswerCallback, Entry, Listener, Question, Session, StreamReader
 from postroom.brokers.polling import PollingReader
-from postroom.brokers.tables.broker import MOVED_AT_ONCE, Stored, TableBroker
+from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import SettingsError
 from postroom.wire.headers import key, urgent
@@ -32,16 +32,14 @@ if TYPE_CHECKING:
 
     from .replies import Replies
 
-PURGED_AT_ONCE = 5000  # so that publishers get their turn between
+PURGE_BATCH_SIZE = 5000  # publishers get the write lock between batches
 
 
 class SQLiteBroker(TableBroker):
-    """Queues in the file that ``url`` names: ``sqlite:///`` and an absolute path.
+    """Queues in the file that ``url`` names: ``sqlite:///`` and an absolute path, on a local disk.
 
-    The file is made where it does not exist, readable by its owner alone; to share it between users, give it and
-    its folder their group's permissions. Beside it are SQLite's ``-wal`` and ``-shm`` and the folder ``-consumers``.
-    It must be on a local disk.
-    """
+    A missing file is created, readable only by its owner. To share it between users, give their group access to the
+    file and its folder. Beside it are SQLite's ``-wal`` and ``-shm`` and the folder ``-consumers``."""
 
     statements = STATEMENTS
 
@@ -60,7 +58,6 @@ class SQLiteBroker(TableBroker):
         self.results = results(self.path)
 
     def session(self, loop: "asyncio.AbstractEventLoop", listener: Listener, name: str) -> Session:
-        """A consumer's session, not yet open."""
         from postroom.brokers.tables.session import TableSession
 
         from .session_thread import SQLiteThread
@@ -68,32 +65,28 @@ class SQLiteBroker(TableBroker):
         return TableSession(loop, listener, SQLiteBroker(self.url), partial(SQLiteThread, self.path, name, loop))
 
     def newest(self, stream: str) -> Entry:
-        """The newest entry of a stream."""
         while not (rows := self._rows(streams.NEWEST, stream)):
             with self._writing() as connection:
                 streams.append(connection, stream, [Message(new_id(), b"null", {}, time.time())])
         return streams.entry(*rows[0])
 
     def reader(self, stream: str, start: int | None = None, age: float = 0.0) -> StreamReader:
-        """Reads a stream through a connection of its own."""
         if start is None:
             start = self._rows(streams.BEFORE, stream, time.time() - age)[0][0] + 1
         following = streams.Following(self.path, stream)
         return PollingReader(following.entries, start - 1, following.close)
 
     def diagnose(self, declared: Sequence[str] = ()) -> "Generator[Finding, None, bool]":
-        """Looks at the file and its folder."""
         from . import diagnose
 
         return (yield from diagnose.file(Path(self.path)))
 
     def close(self) -> None:
-        """Disconnects. The broker may be used again."""
         super().close()
         self._handle.disconnect()
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Asks consumers by their sockets, which all can reach who may write the file."""
+        """Asks the consumers through their sockets, which every user who may write the file can reach."""
         if not isinstance(question, list):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
@@ -103,7 +96,6 @@ class SQLiteBroker(TableBroker):
         questions.ask(self.path, {socket for (socket,) in rows}, question, seconds, take)
 
     def declare(self, queue: str, keys: bool = False) -> None:
-        """Makes the queue where it does not exist."""
         with self._reading() as connection:
             if queue_id(connection, queue) is not None:
                 return
@@ -111,18 +103,15 @@ class SQLiteBroker(TableBroker):
             declare(connection, queue)
 
     def purge(self, queue: str) -> int:
-        """Deletes ready and delayed events."""
-        self._give_back_of_the_dead()
-        # The delayed first, and then the blocked: what becomes ready meanwhile is found among the ready.
+        self._release_dead_sessions()
+        # READY comes last, to catch the events that become ready meanwhile.
         states = (DELAYED, BLOCKED, READY)
         return sum(self._delete(queue, "events", f"state = {state} AND") for state in states)
 
     def purge_dead(self, queue: str) -> int:
-        """Deletes the dead letters."""
         return self._delete(queue, "dead", "")
 
     def set_paused(self, queue: str, paused: bool) -> None:
-        """Writes it, and wakes all sessions of the queue."""
         with self._writing() as connection:
             number = declare(connection, queue)
             connection.execute("UPDATE queues SET paused = ? WHERE id = ?", (int(paused), number))
@@ -130,7 +119,6 @@ class SQLiteBroker(TableBroker):
         wake.notify(self.path, sockets, wake.ANYTHING, len(sockets))
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
-        """Adds dead letters of another broker."""
         with self._writing() as connection:
             number = declare(connection, queue)
             connection.executemany(
@@ -159,7 +147,7 @@ class SQLiteBroker(TableBroker):
             return connection.executemany("DELETE FROM dead WHERE seq = ?", numbers).rowcount
 
     def _delete_waiting(self, queue: str, event_id: str) -> bool | None:
-        self._give_back_of_the_dead()
+        self._release_dead_sessions()
         with self._writing() as connection:
             for statement in (DELETE_DELAYED, DELETE_WAITING):
                 if connection.execute(statement, (queue, event_id)).rowcount:
@@ -167,8 +155,8 @@ class SQLiteBroker(TableBroker):
         return None if self._rows(HOLDERS, queue, event_id) else False
 
     def _take_ready(self, queue: str) -> Iterator[list[Message]]:
-        self._give_back_of_the_dead()
-        for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, (-1 << 62,), MOVED_AT_ONCE):
+        self._release_dead_sessions()
+        for page in self._pages("SELECT max(seq) FROM events", READY_TO_MOVE, queue, (-1 << 62,), MOVE_BATCH_SIZE):
             events = [(number, message(*rest)) for number, *rest in page]
             yield [event for _, event in events]
             self._change(self.statements.delete_delayed, events)
@@ -184,8 +172,8 @@ class SQLiteBroker(TableBroker):
 
         return Replies(self.path)
 
-    def _give_back_of_the_dead(self) -> None:
-        """There may be no consumer that does it."""
+    def _release_dead_sessions(self) -> None:
+        """Releases the events of dead sessions, in case no consumer is running that would do it."""
         dead = self._rows(DEAD_SESSIONS)
         if dead:
             with self._writing() as connection:
@@ -195,19 +183,19 @@ class SQLiteBroker(TableBroker):
                     liveness.delete_files(self.path, session)
 
     def _delete(self, queue: str, table: str, which: str) -> int:
-        """Deletes the rows that are there now, a page at a time."""
+        """Deletes the queue's current rows from ``table`` in batches, and returns their number."""
         ((last,),) = self._rows(f"SELECT max(seq) FROM {table}")  # noqa: S608
         page = f"""
 DELETE FROM {table} WHERE seq IN (
     SELECT seq FROM {table} WHERE {which} queue = (SELECT id FROM queues WHERE name = ?) AND seq <= ?
-    LIMIT {PURGED_AT_ONCE})
+    LIMIT {PURGE_BATCH_SIZE})
 """  # noqa: S608
         deleted = 0
         while True:
             with self._writing() as connection:
                 gone = connection.execute(page, (queue, last)).rowcount
             deleted += gone
-            if gone < PURGED_AT_ONCE:
+            if gone < PURGE_BATCH_SIZE:
                 return deleted
 
     @contextmanager

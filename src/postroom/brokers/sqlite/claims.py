@@ -11,18 +11,18 @@ from postroom.wire.message import Message
 
 from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY
 
-PROMOTED_AT_ONCE = 500
+PROMOTE_BATCH_SIZE = 500
 
 Places = tuple[int, int]
 URGENT: Places = (-1 << 62, -1)
 OTHERS: Places = (1, (1 << 63) - 1)
-"""The lowest and the highest number of urgent events, and of others."""
+"""The ranges of sequence numbers of urgent events and of ordinary events."""
 
 # Bodies need not be text, so they come beside the JSON, end to end.
 _BODIES = "CAST(group_concat(body, '') AS BLOB)"
 _HEX_BODIES = "group_concat(hex(body), '')"
-"""For SQLite before 3.37, where the other one ends at a zero byte."""
-# A number of 17 digits is the same float again.
+"""The replacement for ``_BODIES`` before SQLite 3.37, in which ``group_concat`` stops at a zero byte."""
+# With 17 digits, a float survives the round trip through text.
 _OLDEST = f"""
 SELECT json_group_array(json_array(seq, id, CASE WHEN json_valid(headers) THEN json(headers) END,
                                    json(printf('%!.17g', published)), returns, length(body))),
@@ -44,8 +44,8 @@ SELECT EXISTS (SELECT 1 FROM subscriptions WHERE queue = ?1 AND hold < ?2)
 def claim(
     connection: sqlite3.Connection, session: int, queue: str, number: int, places: Places, limit: int
 ) -> tuple[list[Delivery], int]:
-    """Claims up to ``limit`` events of a queue, oldest first. Returns them, and the size of all bodies in bytes.
-    ``number``: the queue's. ``places``: ``URGENT`` or ``OTHERS``."""
+    """Claims up to ``limit`` events of the queue with the id ``number``, oldest first. ``places`` is ``URGENT`` or
+    ``OTHERS``. Returns the deliveries, and the total size of their bodies in bytes."""
     ((rows, bodies, last),) = connection.execute(_OLDEST, (number, *places, limit)).fetchall()
     if last is None:
         return [], 0
@@ -63,17 +63,16 @@ def claim(
 
 
 def others_take(connection: sqlite3.Connection, number: int, session: int) -> bool:
-    """Whether another session subscribed to this queue earlier, or still holds events of it."""
+    """Returns whether another session subscribed to this queue earlier, or still holds events of it."""
     ((others,),) = connection.execute(_OTHERS, (number, session)).fetchall()
     return bool(others)
 
 
 def promote(connection: sqlite3.Connection, now: float) -> set[int]:
-    """Puts delayed events that are due behind those that are ready, in the order in which they were due. Returns
-    their queues."""
+    """Appends due events to their queues, in order of due time. Returns the ids of those queues."""
     rows = connection.execute(
         f"SELECT seq, queue FROM events WHERE state = {DELAYED} AND due <= ?"  # noqa: S608
-        f" ORDER BY due, seq LIMIT {PROMOTED_AT_ONCE}",
+        f" ORDER BY due, seq LIMIT {PROMOTE_BATCH_SIZE}",
         (now,),
     ).fetchall()
     connection.executemany(

@@ -1,4 +1,4 @@
-"""A connection that notices when it is no longer one: after a fork, and when its files were deleted or replaced.
+"""An SQLite connection that reopens after a fork, and after its files were deleted or replaced.
 
 SQLite remembers each file's locks and index once for the whole process. So all connections of the process are closed
 before a fork, and opened again when next used. This costs a few milliseconds. A fork that is part of starting another
@@ -37,35 +37,35 @@ T = TypeVar("T")
 
 # Bytes of SQLite's file format: https://www.sqlite.org/walformat.html and os_unix.c.
 _SHARED: Final = (0x40000002, 510)
-"""In the database. A process that wants to delete the log must lock all of them alone."""
+"""A byte range of the database. A process must lock all of it exclusively before it deletes the log."""
 _WRITER: Final = (0x40000200, 1)
-"""In the database, a byte that SQLite does not use: locked by the one process of Postroom that writes."""
+"""A byte of the database that SQLite does not use. A Postroom process locks it while it writes."""
 _IN_USE: Final = (128, 1)
-"""In the log's index (``-shm``). A process that finds it free empties the index."""
+"""A byte of the log's index (``-shm``). A process that finds it unlocked resets the index."""
 _WAL_FORMAT: Final = b"\x02\x02"
 """Bytes 18 and 19 of a database that has a write-ahead log."""
 
-SETTLED: Final = 0.1
-"""Seconds after which a change of a folder has another time than the change before. (Linux: 0.01 at most.)"""
+CTIME_RESOLUTION: Final = 0.1
+"""Seconds after which a further change to a folder is sure to get a new ctime. Linux needs 0.01 at most."""
 
 
 class CommitUnknown(BrokerError):
-    """A transaction may have been written or not."""
+    """It is unknown whether a transaction was committed."""
 
 
 class Handle:
-    """One connection to the file at ``path``, opened when first used. Who uses it holds ``lock``. ``patience``: how
-    many seconds ``reading`` and ``transaction`` wait for a locked file."""
+    """One connection to the file at ``path``, opened on first use. Hold ``lock`` while using it. ``reading`` and
+    ``transaction`` wait up to ``timeout`` seconds for a locked file."""
 
-    def __init__(self, path: str, patience: float = 5.0) -> None:
+    def __init__(self, path: str, timeout: float = 5.0) -> None:
         self.path = path
-        self.patience = patience
+        self.timeout = timeout
         self.lock = new_lock()
         self.openings = 0
-        """Grows when a connection is opened: what was read from an earlier one may be from another file."""
-        self._folder = os.path.dirname(path)  # noqa: PTH120 - this is asked for each event
+        """Counts the connections opened. If it has changed, data that was read earlier may be from another file."""
+        self._folder = os.path.dirname(path)  # noqa: PTH120 - this runs for each event
         self._unchanged: tuple[int, int] | None = None
-        """The folder as it was when our files were seen in it."""
+        """The folder's inode and ctime when our files were last verified."""
         self._files: list[tuple[int, int]] = []
         self._connection: sqlite3.Connection | None = None
         self._locks: DatabaseLocks | None = None
@@ -74,7 +74,7 @@ class Handle:
         _handles.add(self)
 
     def connection(self, deadline: float) -> sqlite3.Connection:
-        """The open connection. Raises sqlite3.Error or BrokerError as ``connect`` does."""
+        """Returns the connection, opening it if necessary. Raises sqlite3.Error or BrokerError, like ``connect``."""
         if self.outdated():
             self.close()
         if self._connection is None:
@@ -83,27 +83,26 @@ class Handle:
         return self._connection
 
     def used(self) -> bool:
-        """Whether a connection is open, or is being opened."""
+        """Returns whether a connection is open, or is being opened."""
         return self._connection is not None or self.lock.locked()
 
     def outdated(self) -> bool:
-        """Whether a connection is open that must not be used: its process has forked, or its files are not those that
-        others open."""
+        """Returns whether the open connection is unusable, after a fork or because its files were replaced."""
         return self._connection is not None and (self._pid != os.getpid() or self._replaced())
 
     @contextmanager
     def reading(self) -> Iterator[sqlite3.Connection]:
-        """The connection, with ``lock``."""
+        """Yields the connection while holding ``lock``."""
         with self.lock:
-            yield self.connection(time.monotonic() + self.patience)
+            yield self.connection(time.monotonic() + self.timeout)
 
     @contextmanager
     def transaction(self, durable: bool = True) -> Iterator[sqlite3.Connection]:
-        """A transaction that writes, which takes and holds ``lock``.
+        """Yields the connection in a write transaction, while holding ``lock``.
 
-        One that is not ``durable`` does not wait for the disk: it survives this process, but perhaps not a power
-        cut, and everything before it does."""
-        deadline = time.monotonic() + self.patience
+        Unless ``durable``, the commit does not wait for the disk. It then survives a crash of this process, but a
+        power cut may undo it. Earlier durable commits are not affected."""
+        deadline = time.monotonic() + self.timeout
         with self.lock:
             connection = self.connection(deadline)
             # https://www.sqlite.org/pragma.html#pragma_synchronous
@@ -116,12 +115,12 @@ class Handle:
                 self.end()
 
     def begin(self, deadline: float) -> None:
-        """Starts a transaction that writes, on the open connection. ``end`` must follow, whatever happens. Waits for
-        its turn until ``deadline`` (by ``time.monotonic``), then raises sqlite3.Error."""
+        """Begins a write transaction on the open connection. Always call ``end`` afterwards. Waits for the write lock
+        until ``deadline`` (by ``time.monotonic``), then raises sqlite3.Error."""
         assert self._connection is not None
         assert self._locks is not None
-        patiently(self._locks.write, deadline)
-        patiently(functools.partial(self._connection.execute, "BEGIN IMMEDIATE"), deadline)
+        retry_while_locked(self._locks.write, deadline)
+        retry_while_locked(functools.partial(self._connection.execute, "BEGIN IMMEDIATE"), deadline)
 
     def commit(self) -> None:
         """Returns when the transaction is on disk, in the files that other processes read. Raises CommitUnknown if
@@ -133,13 +132,13 @@ class Handle:
             # A failed flush may have left a whole transaction in the log, which a later start would find. When the
             # disk is full the log lacks its last frame, and what lacks that is ignored.
             if faults.kind(error) == sqlite3.SQLITE_IOERR:
-                raise CommitUnknown(faults.sentence(error, self.path)) from error
+                raise CommitUnknown(faults.explain(error, self.path)) from error
             raise
         if self._replaced():
             raise CommitUnknown(f"{self.path}, or its -wal or -shm, was deleted or replaced while it was in use")
 
     def end(self) -> None:
-        """Undoes what was not committed, and lets others write."""
+        """Rolls back anything uncommitted, and releases the write lock."""
         try:
             if self._connection is not None and self._connection.in_transaction:  # some errors have ended it already
                 self._connection.execute("ROLLBACK")
@@ -148,13 +147,14 @@ class Handle:
                 self._locks.written()
 
     def mend(self, error: Exception) -> None:
-        """After an error: does what may help the next try. Who calls holds ``lock``."""
+        """Prepares the retry after an error: checkpoints the log if the disk is full, and otherwise closes the
+        connection unless the file was only locked. The caller holds ``lock``."""
         if faults.kind(error) == sqlite3.SQLITE_FULL and self._connection is not None:
             assert self._locks is not None
             with suppress(Busy):
                 self._locks.write()
-                # The log begins again, which needs no room where the database has its pages already. Then at least
-                # what is done can leave. If there is no room for that either, or others are reading, it fails.
+                # Restarting the log needs no space if the database already has its pages. Finished events can then
+                # at least be deleted. It fails if there is no space even for that, or if others are reading.
                 with suppress(sqlite3.Error):
                     self._connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
                 self._locks.written()
@@ -162,7 +162,7 @@ class Handle:
             self.close()
 
     def disconnect(self) -> None:
-        """As ``close``, and takes ``lock``."""
+        """Takes ``lock`` and closes the connection."""
         with self.lock:
             self.close()
 
@@ -178,7 +178,7 @@ class Handle:
         self._close_locks()
 
     def abandon(self) -> None:
-        """Leaves a connection open that another process was using when it forked this one."""
+        """Leaks a connection that a thread of the parent was using at the fork, so that it is never closed here."""
         import ctypes
 
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connection))
@@ -198,24 +198,24 @@ class Handle:
             self._locks = DatabaseLocks(self.path)
             if self._locks.needs_tables():
                 connect(self.path, deadline).close()
-            patiently(self._locks.share, deadline)
+            retry_while_locked(self._locks.share, deadline)
             _close_outdated(self.path, deadline)
             self._connection = connect(self.path, deadline)
-            self._index = patiently(lambda: index_lock(self.path), deadline)
+            self._index = retry_while_locked(lambda: index_lock(self.path), deadline)
             self._files, self._pid, self._unchanged = _identities(self.path), os.getpid(), None
             self.openings += 1
         except BaseException as error:
             self.close()
             if isinstance(error, OSError):
-                raise BrokerError(faults.sentence(error, self.path)) from error
+                raise BrokerError(faults.explain(error, self.path)) from error
             raise
         finally:
             _opening.release()
 
     def _replaced(self) -> bool:
-        """Whether the names of our files stand for others now, or for none."""
+        """Returns whether the database, its log or its index was deleted or replaced since it was opened."""
         try:
-            folder = os.stat(self._folder)  # noqa: PTH116 - this is asked twice for each event
+            folder = os.stat(self._folder)  # noqa: PTH116 - this runs twice for each event
         except OSError:
             return True
         state = folder.st_ino, folder.st_ctime_ns
@@ -224,7 +224,7 @@ class Handle:
         if self._files != _identities(self.path):
             return True
         # Some file systems have the time in whole seconds: there, the next change might look like this one.
-        settled = time.time() - folder.st_ctime > SETTLED and folder.st_ctime_ns % 1_000_000_000
+        settled = time.time() - folder.st_ctime > CTIME_RESOLUTION and folder.st_ctime_ns % 1_000_000_000
         self._unchanged = state if settled else None
         return False
 
@@ -236,7 +236,7 @@ class Handle:
 
 
 def _identities(path: str) -> list[tuple[int, int]]:
-    """Which files the database, its log and its index are now. Empty if one is missing."""
+    """Returns the device and inode of the database, its log and its index, or nothing if one is missing."""
     try:
         return [(status.st_dev, status.st_ino) for status in map(os.stat, (path, f"{path}-wal", f"{path}-shm"))]
     except OSError:
@@ -259,23 +259,22 @@ def _close_outdated(path: str, deadline: float) -> None:
 
 
 def connect(path: str, deadline: float) -> sqlite3.Connection:
-    """A connection to the file at ``path``. Makes the tables where they are missing.
+    """Opens the file at ``path``, and creates any missing tables.
 
     Waits for a locked file until ``deadline`` (by ``time.monotonic``). Raises sqlite3.Error, or BrokerError for a
-    file of another program or of a newer Postroom.
-    """
-    # SQLite's own waiting sleeps up to 0.1 s at a time; ``patiently`` is quicker, so its time is 0.
+    file of another program or of a newer Postroom."""
+    # SQLite's busy timeout is off: it sleeps up to 0.1 s at a time, and ``retry_while_locked`` reacts faster.
     connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
     try:
-        patiently(lambda: schema.prepare(connection, path), deadline)
+        retry_while_locked(lambda: schema.prepare(connection, path), deadline)
     except BaseException:
         connection.close()
         raise
     return connection
 
 
-def patiently(act: Callable[[], T], deadline: float) -> T:
-    """Repeats ``act`` while the file is locked, until ``deadline``. Returns what it does."""
+def retry_while_locked(act: Callable[[], T], deadline: float) -> T:
+    """Calls ``act`` and returns its result. Retries until ``deadline`` while the file is locked."""
     pause = 0.0002
     while True:
         try:
@@ -294,7 +293,7 @@ class Busy(sqlite3.OperationalError):
 
 
 class DatabaseLocks:
-    """Those of one connection to the database at ``path``. Raises OSError where the file cannot be read."""
+    """Postroom's own locks for one connection to the database at ``path``. Raises OSError if it is unreadable."""
 
     def __init__(self, path: str) -> None:
         self._descriptor: int | None = None
@@ -305,26 +304,26 @@ class DatabaseLocks:
                 self._descriptor = os.open(path, os.O_RDONLY)
 
     def needs_tables(self) -> bool:
-        """Whether the file is new. Making its tables takes a lock that ``share`` would refuse."""
+        """Returns whether the file is new. Creating its tables takes a lock that conflicts with ``share``."""
         return self._descriptor is not None and os.pread(self._descriptor, 2, 18) != _WAL_FORMAT
 
     def share(self) -> None:
-        """From now on nobody deletes the log. Raises Busy while somebody does."""
+        """Takes the lock that keeps other processes from deleting the log. Raises Busy while one is deleting it."""
         if self._descriptor is not None:
             _set(self._descriptor, fcntl.F_RDLCK, _SHARED)
 
     def write(self) -> None:
-        """From now on no other process of Postroom writes. Raises Busy while one does."""
+        """Takes the write lock. Raises Busy while another Postroom process holds it."""
         if self._descriptor is not None:
             _set(self._descriptor, fcntl.F_WRLCK, _WRITER)
 
     def written(self) -> None:
-        """Lets others write."""
+        """Releases the write lock."""
         if self._descriptor is not None:
             _set(self._descriptor, fcntl.F_UNLCK, _WRITER)
 
     def close(self) -> None:
-        """Ends them all. A child that was forked meanwhile may still have them."""
+        """Releases all locks. A child that was forked meanwhile may still hold them."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
@@ -339,7 +338,7 @@ class IndexLock:
         _set(self._descriptor, fcntl.F_RDLCK, _IN_USE)
 
     def present(self) -> bool:
-        """Whether its file is still the one that others open."""
+        """Returns whether the locked file has not been deleted."""
         return os.fstat(self._descriptor).st_nlink > 0
 
 
@@ -347,11 +346,10 @@ _indexes: "weakref.WeakValueDictionary[str, IndexLock]" = weakref.WeakValueDicti
 
 
 def index_lock(path: str) -> IndexLock | None:
-    """The lock on the index of the database at ``path``, for as long as it is referred to. Raises Busy while another
-    process empties the index.
+    """Returns the lock on the index of the database at ``path``, which lasts while it is referenced. Raises Busy
+    while another process resets the index.
 
-    All connections of a process share it: closing its descriptor releases the locks that SQLite has for any of them.
-    """
+    All connections of a process share it, because closing its descriptor releases SQLite's locks for all of them."""
     if not locks_supported():
         return None
     lock = _indexes.get(path)
@@ -367,7 +365,7 @@ def index_lock(path: str) -> IndexLock | None:
 
 @functools.cache
 def locks_supported() -> bool:
-    """Whether this system has locks that belong to a descriptor."""
+    """Returns whether this system has open file description locks."""
     if not hasattr(fcntl, "F_OFD_SETLK"):
         return False
     with Path(os.devnull).open("rb") as file:
@@ -379,7 +377,7 @@ def locks_supported() -> bool:
 
 
 def lock_whole(descriptor: int) -> None:
-    """Locks a file against all others, until this descriptor and its copies in forked children are closed."""
+    """Locks a file exclusively, until this descriptor and its copies in forked children are closed."""
     _set(descriptor, fcntl.F_WRLCK, (0, 0))
 
 
@@ -393,17 +391,17 @@ def _set(descriptor: int, kind: int, place: tuple[int, int]) -> None:
 _opening = new_lock()
 _handles: weakref.WeakSet[Handle] = weakref.WeakSet()
 
-FORK: Final = 5.0
+FORK_TIMEOUT: Final = 5.0
 """Seconds that a fork waits for connections that are in use."""
 
 
 class _Fork:
-    """One for which the connections are closed, and stay closed until it has been made."""
+    """A pending fork. The connections are closed for it, and stay closed until it is complete."""
 
     def __init__(self) -> None:
         self.closed = gate()
         self.given_up = False
-        """Its thread waits no longer and forks at once, perhaps before anything is closed."""
+        """Whether the forking thread has stopped waiting, and may fork before the connections are closed."""
 
 
 _closed: list[Handle] = []
@@ -415,7 +413,7 @@ def _before_fork() -> None:
         fork, in_time = _Fork(), False
         try:
             _forking.put(fork)
-            in_time = fork.closed.wait(FORK)
+            in_time = fork.closed.wait(FORK_TIMEOUT)
         finally:  # a signal handler may have raised
             fork.given_up = not in_time
 
@@ -425,15 +423,15 @@ def _keep_closed(forks: list[_Fork]) -> None:
     for fork in forks:
         while not _forked.empty():  # forks for which nothing was open, or whose threads did not wait
             _forked.get()
-        patience = time.monotonic() + FORK
+        deadline = time.monotonic() + FORK_TIMEOUT
         for handle in list(_handles):
-            if handle.lock.acquire(timeout=max(0.0, patience - time.monotonic())):
+            if handle.lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
                 _closed.append(handle)
                 handle.close()
         fork.closed.open()
-        if not fork.given_up:  # looked at after _forked was emptied: otherwise its end may be among what was there
+        if not fork.given_up:  # read after draining _forked, which may have dropped this fork's signal
             with suppress(Empty):
-                _forked.get(timeout=2 * FORK)
+                _forked.get(timeout=2 * FORK_TIMEOUT)
         while _closed:
             _closed.pop().lock.release()
 

@@ -1,4 +1,4 @@
-"""The SQLite broker's file: where it is, who may use it, whether it is whole."""
+"""The checks of ``postroom doctor`` for the SQLite file: its location, permissions and integrity."""
 
 import os
 import shutil
@@ -14,19 +14,19 @@ from postroom.brokers.finding import Finding, ok, problem, warning
 
 from .schema import APPLICATION
 
-LITTLE_ROOM = 1 << 30
-NO_ROOM = 100 << 20
+LOW_DISK_SPACE = 1 << 30
+CRITICAL_DISK_SPACE = 100 << 20
 LARGE_LOG = 1 << 30
-CHECK_TIME = 10.0
+CHECK_TIMEOUT = 10.0
 
-# Types of file systems, or how they begin.
+# Prefixes of file system types.
 NETWORKED = ("nfs", "cifs", "smb", "afs", "ceph", "gluster", "lustre", "fuse.sshfs", "fuse.s3fs")
 OF_HOST = ("9p", "virtiofs", "fakeowner", "fuse.grpcfuse", "fuse.osxfs", "fuse.vmhgfs", "vboxsf", "prl_fs")
 IN_MEMORY = ("tmpfs", "ramfs")
 
 
 def file(path: Path) -> Generator[Finding, None, bool]:
-    """Looks at the file and its folder. Returns whether the file exists and can be used."""
+    """Yields findings about the file and its folder. Returns whether the file exists and can be used."""
     yield ok("versions", f"SQLite {sqlite3.sqlite_version}")
     folder = path.parent
     if not folder.is_dir():
@@ -43,8 +43,8 @@ def file(path: Path) -> Generator[Finding, None, bool]:
             "file", f"this user cannot write to {folder}", "give it access: SQLite makes files beside its own"
         )
     free = shutil.disk_usage(folder).free
-    if free < LITTLE_ROOM:
-        level = problem if free < NO_ROOM else warning
+    if free < LOW_DISK_SPACE:
+        level = problem if free < CRITICAL_DISK_SPACE else warning
         yield level("file", f"only {free >> 20:,} MiB are free on the disk of {folder}", "make room")
     if not path.exists():
         yield ok("file", f"{path} does not exist yet; the first use makes it")
@@ -91,14 +91,14 @@ def _content(path: Path) -> Iterator[Finding]:
     except sqlite3.Error as error:
         yield problem("file", f"{path} cannot be opened: {error}")
         return
-    deadline = time.monotonic() + CHECK_TIME
+    deadline = time.monotonic() + CHECK_TIMEOUT
     connection.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
     try:
         ((mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
         result = [row[0] for row in connection.execute("PRAGMA quick_check(3)").fetchall()]
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:
-            yield ok("file", f"{path} is too large to be checked whole in {CHECK_TIME:.0f} s; so far it is sound")
+            yield ok("file", f"{path} is too large to be checked whole in {CHECK_TIMEOUT:.0f} s; so far it is sound")
         else:
             yield problem("file", f"{path} cannot be checked: {error}")
         return
@@ -126,7 +126,7 @@ def _content(path: Path) -> Iterator[Finding]:
 
 
 def files_in(folder: Path) -> Iterator[Path]:
-    """The files in a folder that are queues of Postroom. Changes none of them."""
+    """Yields the files in a folder that are Postroom databases. Opens them read-only."""
     for file in sorted(folder.iterdir()):
         if not file.is_file():
             continue

@@ -1,4 +1,4 @@
-"""What SQLite's errors mean to people: one sentence each, with the file's name and what to do."""
+"""Classifies SQLite's errors, and turns them into messages with the file's name and a remedy."""
 
 import errno
 import os
@@ -15,23 +15,23 @@ _FOR_GOOD = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTO
 
 
 def kind(error: Exception) -> int:
-    """SQLite's primary result code, such as ``sqlite3.SQLITE_BUSY``; 0 for an error that has none."""
+    """Returns SQLite's primary result code, such as ``sqlite3.SQLITE_BUSY``, or 0 for an error without one."""
     code = getattr(error, "sqlite_errorcode", 0)
     return int(code) & 0xFF
 
 
 def busy(error: Exception) -> bool:
-    """Another connection has the file locked: trying again may help."""
+    """Returns whether another connection has the file locked, so that a retry may succeed."""
     return kind(error) in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
 
 
-def for_good(error: Exception) -> bool:
-    """Nothing will mend this but a person."""
+def is_permanent(error: Exception) -> bool:
+    """Returns whether the error is permanent, so that retrying is pointless."""
     return kind(error) in _FOR_GOOD
 
 
-def sentence(error: Exception, path: str) -> str:
-    """What happened to the file at ``path``, and what to do."""
+def explain(error: Exception, path: str) -> str:
+    """Returns a message that explains an error of the file at ``path``, with a remedy."""
     if isinstance(error, BrokerError):
         return str(error)
     if _too_many_open(error):
@@ -73,7 +73,7 @@ def sentence(error: Exception, path: str) -> str:
 
 
 def _too_many_open(error: Exception) -> bool:
-    """Whether this process has no descriptor left for the file or its log. SQLite does not say so."""
+    """Returns whether the cause is that this process is out of file descriptors, which SQLite does not report."""
     opened: list[int] = []
     try:
         while kind(error) == sqlite3.SQLITE_CANTOPEN and len(opened) < 4:
@@ -86,7 +86,7 @@ def _too_many_open(error: Exception) -> bool:
 
 
 def _as_database(path: str, beside: str) -> str:
-    """The command that lets those who may write the database write this file or folder too."""
+    """Returns the shell command that gives the path ``beside`` the owner or permissions of the database."""
     database, its = Path(path).stat(), Path(beside).stat()
     if (its.st_uid, its.st_gid) != (database.st_uid, database.st_gid):
         return f"chown -R --reference={shlex.quote(path)} {shlex.quote(beside)}"
@@ -97,14 +97,14 @@ def _as_database(path: str, beside: str) -> str:
 
 
 def usable(file: str) -> bool:
-    """Whether this user may read and write it."""
+    """Returns whether this user may read and write the file."""
     return os.access(file, os.R_OK | os.W_OK, effective_ids=os.access in os.supports_effective_ids)
 
 
 @contextmanager
 def as_broker_error(path: str) -> Iterator[None]:
-    """Turns SQLite's errors into BrokerError with a sentence."""
+    """Converts SQLite's errors into BrokerError."""
     try:
         yield
     except sqlite3.Error as error:
-        raise BrokerError(sentence(error, path)) from error
+        raise BrokerError(explain(error, path)) from error

@@ -1,7 +1,7 @@
-"""Which sessions live. Each registers in the database, and locks a file of its own, which the kernel unlocks the
-moment its process dies.
+"""Detects dead sessions. Each session registers in the database and locks a file of its own, which the kernel
+unlocks the moment its process dies.
 
-The files are in a folder beside the database. Unlike process numbers, locks mean the same in every container that
+The files are in a folder beside the database. Unlike process ids, locks mean the same in every container that
 shares the folder. On Linux they end only with their descriptor (see ``connection``), which a forked child closes at
 once. Elsewhere they are POSIX locks, which end when the process closes *any* descriptor of the file. So a process
 never opens the files of its own sessions a second time: ``_held`` has their names.
@@ -31,19 +31,18 @@ from . import connection as connections
 from .schema import IN_HAND, READY
 
 CONSUMERS = "-consumers"
-"""What the name of the locks' folder has after the database's."""
+"""The suffix that turns the database's path into that of the lock files' folder."""
 
-RENEW = 5.0
-PROBE = 0.5
-PROBED_AT_ONCE = 8
-"""If n sessions each probe 8 others at random, all of them miss a dead one once in 3,000 times, and then for half a
-second only."""
+RENEW_INTERVAL = 5.0
+PROBE_INTERVAL = 0.5
+PROBE_SAMPLE_SIZE = 8
+"""If each session probes 8 others at random, all miss a dead one once in 3,000 rounds of half a second."""
 
 log = logging.getLogger("postroom.sqlite")
 
 
 class Registered(Struct, frozen=True):
-    """A session as the others see it."""
+    """A session's row in the table ``holds``."""
 
     id: int
     lock: str
@@ -52,8 +51,8 @@ class Registered(Struct, frozen=True):
 
 
 class Registration:
-    """That of one session: its lock, its socket, and its row in the database. ``id`` is its number there, a new one
-    after each loss; 0 before the first."""
+    """The lock file, socket and database row of one session. ``id`` is the row's id. It is 0 before the first
+    registration, and changes after each loss."""
 
     def __init__(self, path: str, name: str) -> None:
         self._path = path
@@ -65,8 +64,8 @@ class Registration:
         self.id = 0
 
     def prepare(self) -> tuple[str, str | None]:
-        """Makes the lock and the socket where they are missing, and returns what others find them by. Raises OSError
-        if the lock cannot be made."""
+        """Creates the lock and the socket if they are missing, and returns the lock's name and the socket's address.
+        Raises OSError if the lock cannot be created."""
         if self._lock is None or not self._lock.present():
             if self._lock is not None:
                 self._lock.release()
@@ -83,10 +82,8 @@ class Registration:
         return self._lock.name, self.socket.address
 
     def enter(self, connection: sqlite3.Connection) -> int:
-        """The number of a new session, to be ``id`` once it is committed.
-
-        Events that this session may still have in hand go back. Within a transaction, after ``prepare``.
-        """
+        """Replaces this session's row with a new one, releasing any events that it still holds. Returns the new id,
+        which the caller assigns to ``id`` after the commit. Call it in a transaction, after ``prepare``."""
         if self.id:
             remove(connection, self.id, returns=0)
         new = connection.execute(
@@ -97,32 +94,34 @@ class Registration:
         return new
 
     def complete(self) -> bool:
-        """Whether the files of the lock and the socket are still there."""
+        """Returns whether the files of the lock and the socket still exist."""
         return self._lock is not None and self._lock.present() and self.socket is not None and self.socket.present()
 
     def mend(self, connection: sqlite3.Connection) -> None:
-        """Makes the lock and the socket again if something has removed their files. Within a transaction."""
+        """Recreates the lock and the socket if their files were removed. Call it in a transaction."""
         connection.execute("UPDATE holds SET lock = ?, socket = ? WHERE id = ?", (*self.prepare(), self.id))
 
     def be_lenient(self) -> None:
-        """Others may have had no chance to renew their leases: looks at those only in 5 s."""
-        self._lenient_until = time.monotonic() + RENEW
+        """Ignores expired leases for the next 5 s, because other sessions may have been unable to renew them."""
+        self._lenient_until = time.monotonic() + RENEW_INTERVAL
 
     def dead(self, connection: sqlite3.Connection, everyone: bool) -> list[Registered]:
-        """Other sessions that are dead or hang. Without ``everyone`` it checks a few, and leases every 5 s only."""
+        """Returns the other sessions that are dead or hang. Without ``everyone``, it probes only a sample of the
+        locks, and checks leases only every 5 s."""
         select = "SELECT id, lock, socket, lease FROM holds WHERE id != ?"
         asked = others = [Registered(*row) for row in connection.execute(select, (self.id,)).fetchall()]
-        if not everyone and len(asked) > PROBED_AT_ONCE:
-            asked = random.sample(asked, PROBED_AT_ONCE)
+        if not everyone and len(asked) > PROBE_SAMPLE_SIZE:
+            asked = random.sample(asked, PROBE_SAMPLE_SIZE)
         unresponsive = [other for other in asked if not alive(self._path, other.lock)]
         now = time.monotonic()
-        if now >= self._lenient_until and (everyone or now >= self._checked + RENEW):
+        if now >= self._lenient_until and (everyone or now >= self._checked + RENEW_INTERVAL):
             self._checked = now
             unresponsive += [other for other in others if other.lease < now and _hangs(connection, other.id)]
         return unresponsive
 
     def remove(self, connection: sqlite3.Connection, other: Registered) -> list[int]:
-        """Removes a session that is dead or hangs. Within a transaction. Returns the queues that got events back."""
+        """Removes a session if it is still dead or hanging, and returns the queues of the events that this releases.
+        Call it in a transaction."""
         if not alive(self._path, other.lock):
             delete_files(self._path, other)
         elif time.monotonic() < self._lenient_until or not _hangs(connection, other.id):
@@ -130,7 +129,6 @@ class Registration:
         return remove(connection, other.id, returns=1)
 
     def close(self) -> None:
-        """Removes the lock and the socket."""
         if self._lock is not None:
             self._lock.release()
             self._lock = None
@@ -140,11 +138,10 @@ class Registration:
 
 
 def remove(connection: sqlite3.Connection, session: int, returns: int) -> list[int]:
-    """Removes a session and gives its events back to where they were, ``returns`` more on their count.
+    """Removes a session, and makes its events ready again with ``returns`` added to their count of returns.
 
-    Within a transaction. Returns the queues that got events back. A session that finds itself removed knows that its
-    events are no longer its own.
-    """
+    Returns the queues of those events. Call it in a transaction. A session that finds its row missing knows that it
+    has lost its events."""
     select = f"SELECT DISTINCT queue FROM events WHERE state = {IN_HAND} AND holder = ?"  # noqa: S608
     queues = [queue for (queue,) in connection.execute(select, (session,)).fetchall()]
     if queues:
@@ -167,7 +164,7 @@ def delete_files(path: str, session: Registered) -> None:
 
 
 def _hangs(connection: sqlite3.Connection, session: int) -> bool:
-    """Whether a session has events in hand and has not renewed its lease."""
+    """Returns whether a session holds events and its lease has expired."""
     return bool(
         connection.execute(
             "SELECT 1 FROM holds WHERE id = ? AND lease < ?"  # noqa: S608
@@ -178,7 +175,7 @@ def _hangs(connection: sqlite3.Connection, session: int) -> bool:
 
 
 class Lock:
-    """A file that this process keeps locked. Raises OSError where it cannot be made."""
+    """A file that this process keeps locked. Raises OSError if it cannot be created."""
 
     def __init__(self, path: str) -> None:
         self.name = secrets.token_hex(8)
@@ -193,11 +190,9 @@ class Lock:
         _held[self._key] = self
 
     def present(self) -> bool:
-        """Whether the others can still find it."""
         return self.path.exists()
 
     def release(self) -> None:
-        """Unlocks and removes the file."""
         with suppress(FileNotFoundError):
             self.path.unlink()
         self.leave()
@@ -220,7 +215,7 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def alive(path: str, lock: str) -> bool:
-    """Whether the process that made this lock lives. True where that cannot be told: then the lease decides."""
+    """Returns whether the lock's process is alive. If that is unknown, returns True, and the lease decides."""
     file = os.fspath(Path(f"{path}{CONSUMERS}", lock))
     if (os.getpid(), file) in _held:
         return True

@@ -1,4 +1,4 @@
-"""Publishing: what is published while a transaction runs shares the next one."""
+"""Publishes with group commit: all calls that arrive during one transaction share the next."""
 
 import sqlite3
 import time
@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from postroom.brokers.base import is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.tables.publish import SHARED, SOON, Call, TablePublisher, take
+from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
 from postroom.threads import ServiceThread
 from postroom.wire.headers import key, urgent
 
@@ -14,13 +14,13 @@ from . import faults, streams, wake
 from .connection import CommitUnknown, Handle
 from .schema import DELAYED, NEXT_URGENT, READY, declare
 
-TOGETHER = 10
+INSERT_BATCH_SIZE = 10
 """How many events one statement inserts. One by one they take almost twice as long."""
 
 _INSERT = [
     "INSERT INTO events (queue, state, due, since, published, id, headers, body, key)"  # noqa: S608
     f" VALUES {', '.join(['(?1, ?2, ?3, ?4, ?, ?, ?, ?, ?)'] * rows)}"
-    for rows in range(TOGETHER + 1)
+    for rows in range(INSERT_BATCH_SIZE + 1)
 ]
 
 _INSERT_URGENT = f"""
@@ -30,9 +30,9 @@ VALUES ({NEXT_URGENT}, ?, ?, ?, ?, ?, ?, ?, ?)
 
 
 class Publisher(TablePublisher):
-    """The thread costs two switches for each call, and they cannot be saved: a signal handler may raise or publish
-    between any two steps of the calling thread, and the locks of the file would stay taken (see ``threads``). The
-    timeout cannot cut short a disk that does not answer."""
+    """The writer thread on SQLite. It costs two thread switches for each call, which cannot be avoided: in the
+    calling thread a signal handler may raise or publish at any point, and the file would stay locked (see
+    ``threads``). The timeout cannot interrupt a disk that hangs."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -45,7 +45,7 @@ class Publisher(TablePublisher):
     def _work(self, calls: list[Call]) -> None:
         while calls:
             with self._handle.lock:
-                taken = take(calls[:SHARED])
+                taken = take(calls[:MAX_CALLS_PER_COMMIT])
                 again = self._commit_or_split(taken) if taken else []
             # Now that the lock is free: a caller may go on with a fork in C, and the child could not release it.
             for call in taken:
@@ -53,13 +53,14 @@ class Publisher(TablePublisher):
                     call.taken = False
                 else:
                     call.gate.open()
-            calls = again + calls[SHARED:]
+            calls = again + calls[MAX_CALLS_PER_COMMIT:]
 
     def _commit_or_split(self, calls: list[Call]) -> list[Call]:
-        """Returns those that may be tried again, because the file was locked and their time is not yet over."""
+        """Commits the calls together, or one by one if that fails. Returns the calls to retry, because the file was
+        locked and their deadlines have not passed."""
         try:
             self._commit(calls)
-        except Exception as error:  # noqa: BLE001 - raised where it was published
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
             self._handle.mend(error)
             if isinstance(error, CommitUnknown):
                 for call in calls:
@@ -67,11 +68,11 @@ class Publisher(TablePublisher):
             elif faults.busy(error):
                 late = [call for call in calls if time.monotonic() >= call.deadline - 0.01]
                 for call in late:
-                    call.fail(faults.sentence(error, self._path), error)
+                    call.fail(faults.explain(error, self._path), error)
                 return [call for call in calls if call not in late]
             elif len(calls) == 1:
-                calls[0].fail(faults.sentence(error, self._path), error)
-            else:  # one may be at fault, or be too large for the room that is left: each its own transaction
+                calls[0].fail(faults.explain(error, self._path), error)
+            else:  # one call may be invalid, or too large for the free disk space
                 return [again for call in calls for again in self._commit_or_split([call])]
         return []
 
@@ -82,17 +83,17 @@ class Publisher(TablePublisher):
             self._opening = self._handle.openings
             self._queues = {}
         numbers: dict[str, int] = {}
-        hurried: set[str] = set()
+        with_urgent: set[str] = set()
         try:
             self._handle.begin(deadline)
             for call in calls:
                 if is_stream(call.queue):
                     streams.append(connection, call.queue, call.messages)
                 elif self._insert(connection, call, numbers):
-                    hurried.add(call.queue)
+                    with_urgent.add(call.queue)
             sockets = {name: wake.waiting(connection, number) for name, number in numbers.items()}
-            # Also a busy session may take urgent events, and finds them if it looks at everything.
-            for name in hurried:
+            # A session whose prefetch is full may still take urgent events, so wake it too.
+            for name in with_urgent:
                 sockets[name] = sockets[name] or wake.subscribed(connection, numbers[name])
             self._handle.commit()
         finally:
@@ -101,11 +102,11 @@ class Publisher(TablePublisher):
         for name, number in numbers.items():
             enough = sum(_to_wake(call) for call in calls if call.queue == name)
             if sockets[name] and enough:
-                with suppress(OSError):  # too many files are open: consumers also look by themselves
-                    wake.notify(self._path, sockets[name], wake.ANYTHING if name in hurried else number, enough)
+                with suppress(OSError):  # too many files are open: consumers also poll
+                    wake.notify(self._path, sockets[name], wake.ANYTHING if name in with_urgent else number, enough)
 
     def _insert(self, connection: sqlite3.Connection, call: Call, numbers: dict[str, int]) -> bool:
-        """Returns whether there are urgent events."""
+        """Inserts the events of a call, and returns whether any of them is urgent."""
         number = numbers.get(call.queue) or self._queues.get(call.queue) or declare(connection, call.queue)
         numbers[call.queue] = number
         now = time.time()
@@ -120,9 +121,9 @@ class Publisher(TablePublisher):
                     if urgent(each.headers)
                 ],
             )
-        for start in range(0, len(others), TOGETHER):
+        for start in range(0, len(others), INSERT_BATCH_SIZE):
             values: list[object] = [number, *delayed]
-            messages = others[start : start + TOGETHER]
+            messages = others[start : start + INSERT_BATCH_SIZE]
             for message in messages:
                 headers = encoded(message.headers)
                 values += (message.published, message.id, headers, message.body, headers and key(message.headers))
@@ -131,7 +132,7 @@ class Publisher(TablePublisher):
 
 
 def _to_wake(call: Call) -> int:
-    """How many sessions to wake for this call. Of a delayed event only one has to know."""
+    """Returns how many sessions to wake for this call. One is enough for delayed events."""
     if call.due is None:
         return len(call.messages)
-    return 1 if call.due - time.monotonic() < SOON else 0
+    return 1 if call.due - time.monotonic() < NOTIFY_HORIZON else 0

@@ -16,13 +16,13 @@ from postroom.policy.report import WorkerReport
 
 from .wake import ASKING, WakeSocket
 
-AGAIN = 0.5  # seconds after which all consumers are asked again: an answer may have found no room
-LARGEST = 1 << 16  # bytes of a datagram
-FULL = 2048 if sys.platform == "darwin" else LARGEST  # macOS sends no larger one
+RESEND_INTERVAL = 0.5  # seconds after which all consumers are asked again: an answer may have been dropped
+MAX_RECEIVE_SIZE = 1 << 16  # bytes of a datagram
+MAX_SEND_SIZE = 2048 if sys.platform == "darwin" else MAX_RECEIVE_SIZE  # macOS sends no larger one
 
 
 def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: AnswerCallback) -> None:
-    """As ``Broker.ask``, of the consumers with these sockets."""
+    """Implements ``Broker.ask`` for the consumers with these socket addresses."""
     mine = WakeSocket(database)
     try:
         if mine.address is None:
@@ -34,13 +34,13 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
         answered: set[str] = set()
         while sockets and (now := time.monotonic()) < until:
             if now >= ask_at:
-                ask_at = now + AGAIN
+                ask_at = now + RESEND_INTERVAL
                 for address in sockets:
                     with contextlib.suppress(OSError):  # it has just ended, or is asked again
                         mine.send(datagram, address)
             ready, _, _ = select.select([mine.socket], [], [], max(0.0, min(ask_at, until) - now))
             if ready:
-                data, sender = mine.socket.recvfrom(LARGEST)
+                data, sender = mine.socket.recvfrom(MAX_RECEIVE_SIZE)
                 sender = str(sender)  # older versions answer from sockets without a name
                 answered.add(sender)
                 # Reports may need several datagrams.
@@ -52,28 +52,28 @@ def ask(database: str, sockets: Collection[str], question: Question, seconds: fl
 
 
 def decoded(received: Iterable[bytes]) -> list[tuple[str, Question]]:
-    """The questions that a ``WakeSocket`` has received, each with the socket for the answer."""
+    """Decodes the questions that a ``WakeSocket`` has received. Returns each with the address for its answer."""
     questions: list[tuple[str, Question]] = []
     for data in received:
-        with contextlib.suppress(ValueError):  # another version's, or nothing of ours
+        with contextlib.suppress(ValueError):  # another version's, or not Postroom's
             asker, how, queue, event = data.decode().split("\0")
             questions.append((asker, event_question(queue, event, how) if how else []))
     return questions
 
 
-def answer(mine: WakeSocket, asker: str, its: Answer) -> None:
+def answer(mine: WakeSocket, asker: str, value: Answer) -> None:
     """Sends the answer in as few datagrams as possible: on Linux a socket holds only ten. Stacks that are too large
     for a datagram are left out."""
     datagrams: list[bytes] = []
-    for line in answers.lines(its):
-        if len(line) > FULL:
+    for line in answers.lines(value):
+        if len(line) > MAX_SEND_SIZE:
             report = msgspec.json.decode(line, type=WorkerReport)
             running = [structs.replace(each, stack="") for each in report.running]
             line = msgspec.json.encode(structs.replace(report, running=running))
-        if datagrams and len(datagrams[-1]) + len(line) < FULL:
+        if datagrams and len(datagrams[-1]) + len(line) < MAX_SEND_SIZE:
             datagrams[-1] += b"\n" + line
         else:
             datagrams.append(line)
     for datagram in datagrams:
-        with contextlib.suppress(OSError):  # it no longer waits
+        with contextlib.suppress(OSError):  # the asker has stopped waiting
             mine.send(datagram, asker)

@@ -1,4 +1,4 @@
-"""The table ``replies``: workers insert, and the process that has sent the request collects."""
+"""The table ``replies``. Workers insert rows, and the process that sent the request collects them."""
 
 import sqlite3
 import time
@@ -12,18 +12,18 @@ from postroom.wire.reply import Reply
 from . import faults, wake
 from .connection import Handle
 
-AT_ONCE: Final = 100
+BATCH_SIZE: Final = 100
 
 _WAITING: Final = "SELECT 1 FROM replies WHERE caller = ? LIMIT 1"
 _FIRST: Final = "SELECT seq, id, headers, body FROM replies WHERE caller = ? ORDER BY seq LIMIT ?"
 
 
 class Replies:
-    """See ``tables.requests.Replies``."""
+    """Implements ``tables.requests.Replies``."""
 
     def __init__(self, path: str) -> None:
         self.address = wake.new_address()
-        self._handle = Handle(path, patience=1.0)
+        self._handle = Handle(path, timeout=1.0)
         self._socket: wake.WakeSocket | None = None
 
     def fileno(self) -> int | None:
@@ -33,7 +33,7 @@ class Replies:
         return [] if self._socket is None else [str(queue) for queue in self._socket.receive()[0]]
 
     def fetch(self) -> list[tuple[str, Reply]]:
-        """Looks before it locks the file. A locked file is looked at again later."""
+        """Checks for replies before taking the write lock. Returns nothing if the file is locked."""
         try:
             if self._socket is None:
                 self._socket = wake.WakeSocket(self._handle.path, self.address)
@@ -42,7 +42,7 @@ class Replies:
                     return []
             # This commit need not wait for the disk: a power cut also ends the caller, and its replies then expire.
             with self._handle.transaction(durable=False) as connection:
-                rows = connection.execute(_FIRST, (self.address, AT_ONCE)).fetchall()
+                rows = connection.execute(_FIRST, (self.address, BATCH_SIZE)).fetchall()
                 numbers = str([seq for seq, *_ in rows])
                 connection.execute("DELETE FROM replies WHERE seq IN (SELECT value FROM json_each(?))", (numbers,))
             return [(identity, Reply(decoded(headers), body)) for _, identity, headers, body in rows]
@@ -51,7 +51,7 @@ class Replies:
                 self._handle.mend(error)
             if faults.busy(error):
                 return []
-            raise BrokerError(faults.sentence(error, self._handle.path)) from error
+            raise BrokerError(faults.explain(error, self._handle.path)) from error
 
     def close(self) -> None:
         if self._socket is not None:
@@ -61,8 +61,7 @@ class Replies:
 
 
 def insert(connection: sqlite3.Connection, replies: Sequence[tuple[str, str, float, Reply]]) -> None:
-    """Puts replies where their callers look for them: caller, id of the request, and until when, in seconds since the
-    epoch. Within a transaction."""
+    """Stores replies, each given as (caller, request id, expiry time, reply). Call it in a transaction."""
     connection.executemany(
         "INSERT INTO replies (caller, id, expires, headers, body) VALUES (?, ?, ?, ?, ?)",
         [(*address, encoded(reply.headers), reply.body) for *address, reply in replies],
@@ -70,12 +69,13 @@ def insert(connection: sqlite3.Connection, replies: Sequence[tuple[str, str, flo
 
 
 def expired(connection: sqlite3.Connection) -> bool:
-    """Whether there are replies that nobody has read and nobody waits for."""
+    """Returns whether any unread reply has expired."""
     return bool(connection.execute("SELECT 1 FROM replies WHERE expires < ? LIMIT 1", (time.time(),)).fetchall())
 
 
 def delete_expired(connection: sqlite3.Connection) -> None:
-    """Deletes up to 100 of them. Within a transaction."""
+    """Deletes a batch of expired replies. Call it in a transaction."""
     connection.execute(
-        "DELETE FROM replies WHERE seq IN (SELECT seq FROM replies WHERE expires < ? LIMIT ?)", (time.time(), AT_ONCE)
+        "DELETE FROM replies WHERE seq IN (SELECT seq FROM replies WHERE expires < ? LIMIT ?)",
+        (time.time(), BATCH_SIZE),
     )

@@ -1,4 +1,4 @@
-"""The table ``results``: statements that come at the same time share a transaction."""
+"""Runs statements on the table ``results``. Concurrent statements share a transaction."""
 
 from functools import partial
 
@@ -10,23 +10,22 @@ from .connection import Handle
 
 
 def results(path: str) -> ResultsThread:
-    """The table in this file."""
     handle = Handle(path)
     return ResultsThread(
-        partial(_carry_out, handle), lambda error: BrokerError(faults.sentence(error, path)), handle.disconnect
+        partial(_carry_out, handle), lambda error: BrokerError(faults.explain(error, path)), handle.disconnect
     )
 
 
 def _carry_out(handle: Handle, queries: list[Query]) -> None:
-    """The commit waits for the disk: a step whose result a power cut had undone would run again."""
+    """Runs the queries in one durable transaction. If a power cut undid a checkpoint, its step would run again."""
     changes = any(query.changes for query in queries)
     try:
         with handle.transaction() if changes else handle.reading() as connection:
             for query in queries:
                 cursor = connection.execute(query.statement.replace("%s", "?"), query.values)
                 query.found = cursor.rowcount if query.changes else cursor.fetchall()
-    except Exception as error:  # noqa: BLE001 - raised where it was asked
-        # One may be at fault: each in a transaction of its own, unless these have perhaps been committed.
+    except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+        # Retry each query alone to isolate a bad one, unless the batch may have been committed.
         if len(queries) > 1 and not isinstance(error, BrokerError) and not faults.busy(error):
             for query in queries:
                 _carry_out(handle, [query])

@@ -12,10 +12,10 @@ a partial index of its own, so that no step costs more when another state has a 
 
 ``seq`` is the place in the queue: the next free number, so that order of arrival is order of delivery. An event that
 was delayed gets its number when it becomes due, behind those that wait. An event with a ``key`` is BLOCKED while
-an earlier one of its key is there, in whatever state; two triggers see to that, so that no statement can forget it,
-and a claim costs no more however many are blocked. ``due`` is in seconds since the epoch, for
+an earlier one of its key is there, in whatever state; two triggers ensure that, so that no statement can forget it,
+and a claim costs no more however many are blocked. ``due`` is in seconds since the epoch, because
 it must outlive a reboot; in a ready row it tells since when the event has been ready, if not since it was published.
-``since`` is when an event was delayed. If that is in the future, somebody has set the clock back.
+``since`` is when an event was delayed. If that is in the future, the clock was set back.
 
 Urgent events have numbers below 0, in every state, so they come first. ``NEXT_URGENT`` is the place behind them. All
 others get the highest number plus 1 from SQLite. So that this is above 0, the row 0 is always there. It is no event.
@@ -39,13 +39,13 @@ NONE: Final = -1
 NEXT_URGENT: Final = (
     "(SELECT coalesce((SELECT seq FROM events WHERE seq < 0 ORDER BY seq DESC LIMIT 1), -1 << 62) + 1)"
 )
-"""In a statement: the number of an urgent event that becomes ready. One statement can number one event."""
+"""SQL for the sequence number of the next urgent event. It can number only one event per statement."""
 
 VERSION: Final = 7
-"""Counts the steps by which the tables have grown."""
+"""The schema's version, which each upgrade increments."""
 GENERATION: Final = 1000
-"""Old processes go on with a file that a newer Postroom has upgraded, as each step only adds to it. A step that they
-could not bear raises the version to the next multiple of this, and then they refuse the file."""
+"""Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
+raises the version to the next multiple of this number, and old processes then refuse the file."""
 OLDEST_SQLITE: Final = (3, 26)
 APPLICATION: Final = 0x506F7374  # "Post": marks the file as ours
 
@@ -147,13 +147,13 @@ CREATE TABLE IF NOT EXISTS streams (
 
 
 def queue_id(connection: sqlite3.Connection, queue: str) -> int | None:
-    """The number of the queue in this file, None where it does not exist."""
+    """Returns the queue's id in this file, or None if the queue does not exist."""
     rows = connection.execute("SELECT id FROM queues WHERE name = ?", (queue,)).fetchall()
     return int(rows[0][0]) if rows else None
 
 
 def declare(connection: sqlite3.Connection, queue: str) -> int:
-    """The number of the queue, which is made where it does not exist. Within a transaction."""
+    """Returns the queue's id, creating the queue if necessary. Call it in a transaction."""
     number = queue_id(connection, queue)
     if number is None:
         number = connection.execute("INSERT INTO queues (name) VALUES (?)", (queue,)).lastrowid
@@ -162,8 +162,8 @@ def declare(connection: sqlite3.Connection, queue: str) -> int:
 
 
 def prepare(connection: sqlite3.Connection, path: str) -> None:
-    """Sets how a new connection works, and makes or upgrades the tables. Raises sqlite3.Error, or BrokerError for a
-    file of another program or of a newer Postroom, and for a SQLite that is too old."""
+    """Configures a new connection, and creates or upgrades the tables. Raises sqlite3.Error, or BrokerError for a
+    file of another program or of a newer Postroom, and for an SQLite that is too old."""
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         needed = ".".join(map(str, OLDEST_SQLITE))
         raise BrokerError(
@@ -205,7 +205,7 @@ def _use_write_ahead_log(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _make_tables(connection: sqlite3.Connection, path: str) -> None:
-    """Makes what is missing. Another process may have done that meanwhile."""
+    """Creates the missing tables and indexes. It is idempotent, because processes may race to call it."""
     with connection:  # commits in the end, or undoes it
         connection.execute("BEGIN IMMEDIATE")
         ((version,),) = connection.execute("PRAGMA user_version").fetchall()

@@ -1,7 +1,6 @@
-"""The thread of a session. It owns the connection and works in turns, one transaction each: it settles what the loop
-has asked for, makes delayed events ready that are due, and claims the next events. Between turns it waits for a
-command, a datagram from a publisher, or the next due time. Every half second it looks at what others have changed.
-"""
+"""The thread of an SQLite session. It owns the connection and works in turns, one transaction each: it runs the
+loop's commands, makes due events ready, and claims the next events. Between turns it waits for a command, a datagram
+from a publisher, or the next due time. Every half second it polls for other processes' changes."""
 
 import asyncio
 import sqlite3
@@ -17,34 +16,34 @@ from postroom.errors import BrokerError
 from . import liveness, questions, replies, wake
 from .claims import OTHERS, URGENT
 from .connection import CommitUnknown, Handle
-from .faults import busy, for_good, sentence
+from .faults import busy, explain, is_permanent
 from .liveness import Registered, Registration
 from .schema import declare
 from .turn import Subscription, Turn, clock_was_set_back, enter, ready, restart_delays, standing
 
-PATIENCE = 1.0  # how long one try waits for a locked file
+LOCK_TIMEOUT = 1.0  # seconds that one attempt waits for a locked file
 LONG_LOCKED = 0.1
-LAST_PATIENCE = 4.0  # the same for the last turn
+LAST_LOCK_TIMEOUT = 4.0  # the same for the last turn
 
 
 class SQLiteThread(SessionThread):
-    """See ``SessionThread``. After an error, the events in hand stay in hand."""
+    """The ``SessionThread`` for SQLite. The session keeps its events after an error, unless a commit is in doubt."""
 
     errors = (sqlite3.Error, BrokerError, OSError)
 
     def __init__(self, path: str, name: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
         super().__init__("sqlite", path, loop, session)
         self._path = path
-        self._handle = Handle(path, PATIENCE)
+        self._handle = Handle(path, LOCK_TIMEOUT)
         self._registration = Registration(path, name)
         self._registered = False
         self._subscriptions: dict[str, Subscription] = {}
         self._next_due: float | None = None
-        self._renewed = self._mended = self._look_at = 0.0
+        self._renewed = self._mended = self._poll_at = 0.0
         self._version: tuple[int, int] | None = None
 
     def takes(self, queue: str) -> list[str]:
-        """Nothing while another session takes the events of this limited queue."""
+        """Returns the queue's only lane, or nothing while another session consumes this limited queue."""
         subscription = self._subscriptions.get(queue)
         return [] if subscription is not None and subscription.stands_by else [queue]
 
@@ -54,9 +53,9 @@ class SQLiteThread(SessionThread):
         if not self._registered:
             self._register()
         now = time.monotonic()
-        if now >= self._look_at:
-            self._look_around(everyone=self._version is None)
-            self._look_at = now + liveness.PROBE
+        if now >= self._poll_at:
+            self._poll(everyone=self._version is None)
+            self._poll_at = now + liveness.PROBE_INTERVAL
         if self._registered and self._has_work():
             self._turn()
 
@@ -68,15 +67,15 @@ class SQLiteThread(SessionThread):
         )
 
     def _renewal_due(self) -> bool:
-        return time.monotonic() >= self._renewed + liveness.RENEW
+        return time.monotonic() >= self._renewed + liveness.RENEW_INTERVAL
 
     def _next_work(self) -> float:
         if any(subscription.wants() for subscription in self._subscriptions.values()):
             return 0.0
         if self._next_due is None:
-            return self._look_at
-        # Worked out again every half second, so a clock that jumps does no harm.
-        return min(self._look_at, time.monotonic() + self._next_due - time.time())
+            return self._poll_at
+        # Recomputed every half second, so a clock that jumps does no harm.
+        return min(self._poll_at, time.monotonic() + self._next_due - time.time())
 
     def _sleep(self, seconds: float) -> None:
         mine = self._registration.socket
@@ -86,10 +85,10 @@ class SQLiteThread(SessionThread):
             self._receive(mine)
 
     def _receive(self, mine: wake.WakeSocket) -> None:
-        """Datagrams have come."""
+        """Handles the pending datagrams: wake-ups and questions."""
         queues, asked = mine.receive()
         if wake.ANYTHING in queues:
-            self._look_at = 0.0
+            self._poll_at = 0.0
         for subscription in self._subscriptions.values():
             if subscription.id in queues:
                 subscription.empty = False
@@ -97,10 +96,10 @@ class SQLiteThread(SessionThread):
             self._post(self._session.asked, question, partial(questions.answer, mine, asker))
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
-        why = sentence(error, self._path)
+        why = explain(error, self._path)
         if isinstance(error, CommitUnknown) and self._registered:
-            self._lose(why)  # it is not known what is in hand: start again
-        if not self._registration.id and (not isinstance(error, sqlite3.Error) or for_good(error)):
+            self._lose(why)  # it is unknown which events the session holds, so register again
+        if not self._registration.id and (not isinstance(error, sqlite3.Error) or is_permanent(error)):
             raise BrokerError(why) from error
         self._registration.be_lenient()
         with self._handle.lock:
@@ -121,17 +120,17 @@ class SQLiteThread(SessionThread):
         self._registration.id = new
         self._registered = True
         self._version = None
-        self._look_at = 0.0
+        self._poll_at = 0.0
         self._entered()
 
     def _turn(self) -> None:
         commands = self._take_commands()
         try:
-            # A claim that a power cut undoes leaves its events ready, which is what they are then: only what the
-            # loop has settled must be on disk. A reply need not: its request is not acknowledged before it.
+            # Only settlements must be durable. If a power cut undoes a claim, its events are ready again, which is
+            # correct. If it undoes a reply, the request has not been acknowledged either.
             durable = any(command.durable for command in commands)
             with self._handle.transaction(durable) as connection:
-                turn = self._transaction(connection)
+                turn = Turn(connection, self._registration, self._subscriptions.values())
                 results = turn.settle(commands)
                 turn.claim()
                 renew = self._renewal_due() and any(each.held for each in turn.subscriptions.values())
@@ -142,31 +141,28 @@ class SQLiteThread(SessionThread):
         if renew:
             self._renewed = time.monotonic()
         if turn.subscribed:
-            self._version, self._look_at = None, 0.0  # a new queue may be paused
+            self._version, self._poll_at = None, 0.0  # a new queue may be paused
         self._next_due = turn.next_due
         self._conclude(turn)
         self._carried_out(results)
 
-    def _transaction(self, connection: sqlite3.Connection) -> Turn:
-        return Turn(connection, self._registration, self._subscriptions.values())
-
     def _conclude(self, turn: Turn) -> None:
-        """After the commit."""
+        """Applies a committed turn: keeps its subscriptions, delivers its events, and wakes other sessions."""
         self._subscriptions = turn.subscriptions
         if turn.deliveries:
             self._post(self._session.arrived, turn.deliveries)
         for sockets, queue in turn.to_wake:
             wake.notify(self._path, sockets, queue, len(sockets))
 
-    def _look_around(self, everyone: bool) -> None:
-        """Reads what others have changed, and gives back what dead sessions had in hand."""
+    def _poll(self, everyone: bool) -> None:
+        """Polls for other processes' changes, does periodic cleanup, and releases the events of dead sessions."""
         with self._handle.reading() as connection:
             ((changes,),) = connection.execute("PRAGMA data_version").fetchall()
             if (self._handle.openings, changes) != self._version:
                 self._read_changes(connection)
                 self._version = (self._handle.openings, changes)
             dead = self._registration.dead(connection, everyone)
-            mend = time.monotonic() >= self._mended + liveness.RENEW
+            mend = time.monotonic() >= self._mended + liveness.RENEW_INTERVAL
             needed = mend and (not self._registration.complete() or replies.expired(connection))
             needed = needed or clock_was_set_back(connection)
         if needed:
@@ -185,7 +181,7 @@ class SQLiteThread(SessionThread):
     def _remove(self, dead: list[Registered]) -> None:
         before = time.monotonic()
         with self._handle.transaction() as connection:
-            turn = self._transaction(connection)
+            turn = Turn(connection, self._registration, self._subscriptions.values())
             if time.monotonic() - before > LONG_LOCKED:
                 self._registration.be_lenient()  # the file was locked, so nobody could renew a lease
             for other in dead:
@@ -208,19 +204,19 @@ class SQLiteThread(SessionThread):
 
     def _lose(self, why: str, exclusive_until: float = 0.0) -> None:
         self._registered = False
-        self._look_at = 0.0
+        self._poll_at = 0.0
         for subscription in self._subscriptions.values():
-            subscription.held = subscription.hurried = 0
+            subscription.held = subscription.held_urgent = 0
         super()._lose(why, exclusive_until)
 
     def _leave(self) -> None:
         if not self._registered:
             return
         commands = self._take_commands()
-        self._handle.patience = LAST_PATIENCE
+        self._handle.timeout = LAST_LOCK_TIMEOUT
         with suppress(Lost):
             with self._handle.transaction() as connection:
-                turn = self._transaction(connection)
+                turn = Turn(connection, self._registration, self._subscriptions.values())
                 results = turn.settle(commands)
                 turn.came_back(liveness.remove(connection, self._registration.id, returns=0))
                 turn.find_waiting()

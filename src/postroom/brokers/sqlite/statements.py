@@ -1,7 +1,7 @@
-"""How commands look at the tables and change them: see ``tables.broker.Statements``.
+"""The SQL for inspecting and administering queues: see ``tables.broker.Statements``.
 
-``alive`` is ``liveness.alive``. ``LIMIT`` in a query of its own lets each part end early.
-"""
+The SQL function ``alive`` is ``liveness.alive``. Each part of a union has its own ``LIMIT``, so that it ends
+early."""
 
 from typing import Final
 
@@ -10,14 +10,14 @@ from postroom.brokers.tables.broker import Statements
 from .schema import BLOCKED, DELAYED, IN_HAND, NEXT_URGENT, READY
 
 _NOW: Final = "(julianday('now') - 2440587.5) * 86400.0"
-"""Seconds since the epoch."""
+"""SQL for the current time, in seconds since the epoch."""
 _QUEUE: Final = "(SELECT id FROM queues WHERE name = ?1)"
 _MESSAGE: Final = "id, body, headers, published"
 _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
 
 
 def _first(state: int, place: str, more: str = "") -> str:
-    """The first events of the queue in this state, with what gives their places."""
+    """Returns SQL for the queue's first events in this state. ``place`` is the two sort columns."""
     return f"""SELECT * FROM (
         SELECT {place}, seq, {_MESSAGE} FROM events WHERE state = {state} AND queue = {_QUEUE} {more}
         ORDER BY 2, seq LIMIT ?2)"""  # noqa: S608
@@ -28,7 +28,7 @@ def _count(state: int, more: str = "") -> str:
 
 
 def _age_of_first(which: str) -> str:
-    """How long the first of these ready events has waited."""
+    """Returns SQL for the age of the first ready event that matches the condition ``which``."""
     return f"""{_NOW} - (
     SELECT coalesce(due, published) FROM events WHERE state = {READY} AND queue = wanted.id AND {which}
     ORDER BY seq LIMIT 1)"""  # noqa: S608
@@ -91,7 +91,7 @@ ORDER BY due, seq LIMIT ?5
     next_dead=f"""
 SELECT seq, {_MESSAGE} FROM dead WHERE queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
 """,  # noqa: S608
-    # By its id too: the number of an event that has gone may be another one's by now.
+    # These also match the id, because the number of a deleted event may have been reused.
     make_due=f"UPDATE events SET due = {_NOW}, since = {_NOW} WHERE state = {DELAYED} AND seq = ? AND id = ?",  # noqa: S608
     delete_delayed="DELETE FROM events WHERE seq = ? AND id = ?",
     delete_dead="DELETE FROM dead WHERE seq = ? AND id = ?",
@@ -106,12 +106,12 @@ READY_TO_MOVE: Final = f"""
 SELECT seq, {_MESSAGE} FROM events
 WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4
 """  # noqa: S608
-# For most that are cancelled, this finds them without a look at all others.
+# Most cancelled events are delayed, and an index finds those without a scan.
 DELETE_DELAYED: Final = f"DELETE FROM events WHERE state = {DELAYED} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
 DELETE_WAITING: Final = f"DELETE FROM events WHERE state != {IN_HAND} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
 HOLDERS: Final = f"""
 SELECT socket FROM events JOIN holds ON holds.id = events.holder
 WHERE state = {IN_HAND} AND queue = {_QUEUE} AND events.id = ?2 AND socket IS NOT NULL
 """  # noqa: S608
-"""The sockets of the sessions that hold this event."""
+"""Selects the socket addresses of the sessions that hold an event."""
 DEAD_SESSIONS: Final = "SELECT id, lock, socket, lease FROM holds WHERE NOT alive(lock)"

@@ -1,8 +1,7 @@
-"""Streams: entries stay in their table until they are too old or too many, and readers remember where they are.
+"""Streams. Entries stay in the table until they exceed the age or size limit, and each reader tracks its offset.
 
-``offset`` never starts again, also when the table is empty, and a repeated id is not appended again. ``total`` is the
-size in bytes of all entries up to this one, so that a stream's size is known without adding anything up.
-"""
+An ``offset`` is never reused, even if the table is empty, and entries are deduplicated by id. ``total`` is the
+cumulative size in bytes up to an entry, so that a stream's size is known without a scan."""
 
 import sqlite3
 import time
@@ -16,14 +15,14 @@ from postroom.wire.message import Message
 from . import faults
 from .connection import Handle
 
-DELETED_AT_ONCE: Final = 20  # with each entry that is appended
+TRIM_BATCH_SIZE: Final = 20  # with each entry that is appended
 
 _COLUMNS: Final = '"offset", id, body, headers, published'
 NEWEST: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? ORDER BY "offset" DESC LIMIT 1'  # noqa: S608
 BEFORE: Final = """
 SELECT coalesce((SELECT "offset" - 1 FROM streams WHERE stream = ?1 AND published >= ?2 ORDER BY "offset" LIMIT 1),
                 (SELECT max("offset") FROM streams WHERE stream = ?1), 0)"""
-"""The offset before the first entry that was published since then."""
+"""Selects the offset before the first entry that was published at or after the time ?2."""
 _BEYOND: Final = f'SELECT {_COLUMNS} FROM streams WHERE stream = ? AND "offset" > ? ORDER BY "offset" LIMIT ?'  # noqa: S608
 _AT: Final = f'SELECT {_COLUMNS} FROM streams WHERE "offset" = ?'  # noqa: S608
 _APPEND: Final = """
@@ -31,14 +30,13 @@ INSERT OR IGNORE INTO streams (stream, total, published, id, headers, body) VALU
     ?2 + coalesce((SELECT total FROM streams WHERE stream = ?1 ORDER BY "offset" DESC LIMIT 1), 0), ?3, ?4, ?5, ?6)"""
 _SHORTEN: Final = f"""
 DELETE FROM streams WHERE "offset" IN (SELECT "offset" FROM (
-    SELECT "offset", published, total FROM streams WHERE stream = ?1 ORDER BY "offset" LIMIT {DELETED_AT_ONCE}
+    SELECT "offset", published, total FROM streams WHERE stream = ?1 ORDER BY "offset" LIMIT {TRIM_BATCH_SIZE}
 ) WHERE published < ?2
     OR total < (SELECT total FROM streams WHERE stream = ?1 ORDER BY "offset" DESC LIMIT 1) - ?3)"""  # noqa: S608
 
 
 def append(connection: sqlite3.Connection, stream: str, messages: Sequence[Message]) -> None:
-    """Appends entries, and deletes some of the oldest if they are too old or the stream is too large. Within a
-    transaction."""
+    """Appends entries, and trims the oldest ones if they exceed the age or size limit. Call it in a transaction."""
     for each in messages:
         headers = encoded(each.headers)
         size = len(each.body) + len(headers or "")
@@ -47,12 +45,11 @@ def append(connection: sqlite3.Connection, stream: str, messages: Sequence[Messa
 
 
 def entry(offset: int, *columns: Any) -> Entry:
-    """An entry from its columns."""
     return Entry(offset, message(*columns))
 
 
 class Following:
-    """What a ``PollingReader`` has of a stream: a connection of its own."""
+    """Reads one stream for a ``PollingReader``, through a connection of its own."""
 
     def __init__(self, path: str, stream: str) -> None:
         self._handle = Handle(path)
@@ -61,11 +58,11 @@ class Following:
         self._last: str | None = None
         """The id of the entry that was read last."""
         self._opening = 0
-        """Of the file that it was read from."""
+        """The value of ``Handle.openings`` at that read."""
 
     def entries(self, offset: int, limit: int) -> Sequence[Entry]:
-        """The first entries beyond an offset. Raises StreamChanged if the file was replaced by one that lacks the
-        entry that was read last."""
+        """Returns the first entries after ``offset``. Raises StreamChanged if the file was replaced by one that lacks
+        the entry that was read last."""
         entries = self._read(_BEYOND, self._stream, offset, limit)
         if self._opening != self._handle.openings:
             self._opening = self._handle.openings

@@ -1,8 +1,7 @@
 """A turn of a session: one transaction, in which it settles events and claims the next ones (``claims``).
 
-Each statement, and each row that it returns, releases the interpreter's lock (the GIL), and beside a busy thread it
-takes up to 5 ms to get that back. So nothing is done row by row: lists travel as JSON, in and out.
-"""
+Each statement, and each row that it returns, releases the GIL, and beside a busy thread it takes up to 5 ms to get it
+back. So nothing is done row by row: lists are passed as JSON in both directions."""
 
 import copy
 import sqlite3
@@ -27,44 +26,44 @@ _MINE = f"state = {IN_HAND} AND holder = ?"
 
 
 class Subscription(TableSubscription, kw_only=True):
-    """``id``: the queue's."""
+    """The state of a subscription on SQLite. ``id`` is the queue's id."""
 
     id: int
     empty: bool = False
-    """Nothing was ready at the last look, but for urgent events. A publisher wakes the session when that changes."""
+    """Whether the last claim found no more ordinary events. A publisher wakes the session when that changes."""
     urgent: bool = True
-    """Urgent events may be ready."""
+    """Whether urgent events may be ready."""
     waiting: bool = False
-    """Whether the database says that this session is to be woken."""
+    """Whether the table ``subscriptions`` tells publishers to wake this session."""
     ordered: bool = False
-    """Events with keys have been seen: when one leaves, another may become ready."""
+    """Whether events with keys have been seen. Settling one of them may unblock another."""
     limited: bool = False
-    """One session at a time takes the events: the first that has subscribed."""
+    """Whether only one session may consume the queue: the one that subscribed first."""
     stands_by: bool = False
-    """Another session takes the events of a limited queue. This one looks again when anything has changed."""
+    """Whether another session consumes this limited queue. This one checks again after any change."""
 
     def free(self) -> int:
-        """How many events may be claimed."""
+        """Returns how many more events fit into the prefetch."""
         return max(0, self.prefetch - self.held)
 
     def wants(self) -> bool:
-        """Whether a claim may bring events of this queue."""
+        """Returns whether it is worth claiming from this queue now."""
         if self.paused:
             return False
         if self.held < self.prefetch:
             return self.urgent or not self.empty
-        return self.urgent and self.hurried < self.beyond
+        return self.urgent and self.held_urgent < self.beyond
 
     def let_go(self, seqs: list[int]) -> None:
-        """The session holds these events no longer."""
+        """Subtracts these events from the counts of held events."""
         self.held -= len(seqs)
-        if self.hurried:
-            self.hurried -= sum(seq < 0 for seq in seqs)
+        if self.held_urgent:
+            self.held_urgent -= sum(seq < 0 for seq in seqs)
 
 
 class Turn:
-    """The statements of one transaction. It works on copies of the subscriptions, so that nothing has changed if the
-    transaction fails. ``deliveries`` and ``to_wake`` are for after the commit."""
+    """Implements ``tables.commands.Turn`` as one transaction. It works on copies of the subscriptions, so that a
+    failed transaction changes nothing. Read ``deliveries`` and ``to_wake`` after the commit."""
 
     def __init__(
         self, connection: sqlite3.Connection, registration: Registration, subscriptions: Iterable[Subscription]
@@ -83,7 +82,7 @@ class Turn:
         self.next_due: float | None = None
 
     def settle(self, commands: Sequence[Command]) -> list[object]:
-        """Carries out what the session's loop has asked for. Returns the commands' results. Raises Lost."""
+        """Runs the loop's commands and returns their results. Raises Lost if the session was removed."""
         registered, self.next_due = standing(self._connection, self._session)
         if not registered:
             raise Lost
@@ -104,17 +103,15 @@ class Turn:
             )
         return results
 
-    # What a command may ask for. Each returns whether the event was this session's.
+    # The methods for commands. Each returns whether the event was this session's.
 
     def acknowledge(self, seqs: dict[str, list[int]]) -> bool:
-        """These events, by queue, are done."""
         for queue, numbers in seqs.items():
             self._done += numbers
             self._left(queue, numbers)
         return True
 
     def give_back(self, seqs: dict[str, list[int]]) -> bool:
-        """These events, by queue, were not started: they go back to where they were, and nothing is counted."""
         for queue, numbers in seqs.items():
             self._back += numbers
             self.subscriptions[queue].let_go(numbers)
@@ -122,7 +119,6 @@ class Turn:
         return True
 
     def replace(self, queue: str, seq: int, headers: Headers, delay: float) -> bool:
-        """Replaces an event by a copy with these headers, due in ``delay`` seconds."""
         self._left(queue, [seq])
         now = time.time()
         due = now + delay if delay > 0 else None
@@ -139,7 +135,6 @@ class Turn:
         )
 
     def bury(self, queue: str, seq: int, headers: Headers) -> bool:
-        """Moves an event to the dead letters, with these headers."""
         self._left(queue, [seq])
         return self._moved(
             "INSERT INTO dead (queue, published, id, headers, body)"  # noqa: S608
@@ -149,17 +144,14 @@ class Turn:
         )
 
     def note(self, seq: int, headers: Headers) -> bool:
-        """Writes these headers onto an event, which stays in hand."""
         statement = f"UPDATE events SET headers = ? WHERE seq = ? AND {_MINE}"  # noqa: S608
         return self._connection.execute(statement, (encoded(headers), seq, self._session)).rowcount == 1
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
-        """Puts a reply where the caller of a request looks for it, until ``expires``, in seconds since the epoch."""
         self._replies.append((caller, identity, expires, reply))
         return True
 
     def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> bool:
-        """Claims events of the queue, up to ``prefetch``; 0 ends the subscription."""
         self.subscribed = True
         known = self.subscriptions.get(queue)
         if prefetch == 0:
@@ -179,7 +171,7 @@ class Turn:
         known.limited = limited
         return True
 
-    # What follows in the same transaction.
+    # The steps after the commands, in the same transaction.
 
     def claim(self) -> None:
         """Claims as many events as there is room for. Delayed events that are due become ready first."""
@@ -192,7 +184,7 @@ class Turn:
                 self._claim(subscription)
 
     def _must_stand_by(self, subscription: Subscription) -> bool:
-        """Whether another session takes the events of a limited queue, or still holds some."""
+        """Returns whether another session consumes this limited queue, or still holds some of its events."""
         if not subscription.limited or subscription.held:
             return False
         subscription.stands_by = subscription.empty = others_take(self._connection, subscription.id, self._session)
@@ -200,7 +192,7 @@ class Turn:
         return subscription.stands_by
 
     def write_state(self, renew: bool) -> None:
-        """Writes what other processes need to know: whether to wake this session, and that it lives."""
+        """Stores whether publishers should wake this session. With ``renew``, also renews its lease."""
         for subscription in self.subscriptions.values():
             waiting = subscription.empty and subscription.free() > 0 and not subscription.stands_by
             if waiting != subscription.waiting:
@@ -216,7 +208,7 @@ class Turn:
         self.find_waiting()
 
     def find_waiting(self) -> None:
-        """Finds the sessions to wake for events that came back and were not claimed here."""
+        """Adds to ``to_wake`` the sessions that wait for events which this turn has made ready and not claimed."""
         socket = self._registration.socket
         for queue in self._returned:
             others = [
@@ -230,7 +222,7 @@ class Turn:
     def _claim(self, subscription: Subscription) -> None:
         limit = min(subscription.free(), subscription.limit)
         if subscription.urgent:
-            urgent = limit or subscription.beyond - subscription.hurried
+            urgent = limit or subscription.beyond - subscription.held_urgent
             if limit and not subscription.empty:
                 urgent = most_urgent(subscription.taken, limit)
                 subscription.taken += limit
@@ -241,12 +233,12 @@ class Turn:
             subscription.empty = self._claim_from(subscription, OTHERS, limit) < limit
 
     def _claim_from(self, subscription: Subscription, places: Places, limit: int) -> int:
-        """Returns how many it has claimed."""
+        """Claims up to ``limit`` events in this range of sequence numbers, and returns how many it got."""
         try:
             deliveries, size = claim(
                 self._connection, self._session, subscription.queue, subscription.id, places, limit
             )
-        except (sqlite3.DataError, MemoryError):  # together they are more than SQLite can return: fewer, next time
+        except (sqlite3.DataError, MemoryError):  # too large for one result: claim fewer next time
             if limit == 1:
                 raise
             subscription.limit = limit // 2
@@ -257,7 +249,7 @@ class Turn:
         return len(deliveries)
 
     def _moved(self, copy_it: str, values: tuple[object, ...], seq: int) -> bool:
-        """Copies an event by this statement, and deletes the original. False if it is not the session's."""
+        """Copies an event with ``copy_it``, and deletes the original. Returns False if it is no longer held."""
         if self._connection.execute(copy_it, (*values, seq, self._session)).rowcount != 1:
             return False
         self._connection.execute("DELETE FROM events WHERE seq = ?", (seq,))
@@ -270,7 +262,7 @@ class Turn:
             self.came_back([subscription.id], urgent=False)
 
     def came_back(self, queues: Collection[int], urgent: bool = True) -> None:
-        """These queues may have ready events again. ``urgent``: perhaps urgent ones too."""
+        """Records that these queues may have ready events again, with ``urgent`` also urgent ones."""
         self._returned.update(queues)
         for subscription in self.subscriptions.values():
             if subscription.id in queues:
@@ -279,7 +271,7 @@ class Turn:
 
 
 def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float | None]:
-    """Whether the session is still registered, and when the next delayed event of any queue is due."""
+    """Returns whether the session is still registered, and when the next delayed event of any queue is due."""
     ((registered, due),) = connection.execute(
         f"SELECT (SELECT 1 FROM holds WHERE id = ?), (SELECT min(due) FROM events WHERE state = {DELAYED})",  # noqa: S608
         (session,),
@@ -288,25 +280,25 @@ def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float 
 
 
 def enter(connection: sqlite3.Connection, subscription: Subscription, session: int) -> None:
-    """Writes a subscription. Within a transaction."""
+    """Stores a subscription. Call it in a transaction."""
     connection.execute("INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (subscription.id, session))
     subscription.empty = subscription.waiting = False
 
 
 def ready(connection: sqlite3.Connection, queue: int, places: Places) -> bool:
-    """Whether anything in these places of the queue is ready."""
+    """Returns whether the queue has a ready event in this range of sequence numbers."""
     select = f"SELECT EXISTS (SELECT 1 FROM events WHERE state = {READY} AND queue = ? AND seq BETWEEN ? AND ?)"  # noqa: S608
     return bool(connection.execute(select, (queue, *places)).fetchall()[0][0])
 
 
 def clock_was_set_back(connection: sqlite3.Connection) -> bool:
-    """Whether events were delayed at a time that is still to come. A second is allowed for small corrections."""
+    """Returns whether an event was delayed at a time in the future, allowing a second for small corrections."""
     ((latest,),) = connection.execute(f"SELECT max(since) FROM events WHERE state = {DELAYED}").fetchall()  # noqa: S608
     return latest is not None and latest > time.time() + 1
 
 
 def restart_delays(connection: sqlite3.Connection) -> None:
-    """Has such events wait for their whole delay again, from now on. Within a transaction."""
+    """Restarts the delays that began in the future, after the clock was set back. Call it in a transaction."""
     connection.execute(
         f"UPDATE events SET due = ?1 + due - since, since = ?1 WHERE state = {DELAYED} AND since > ?1 + 1",  # noqa: S608
         (time.time(),),

@@ -1,15 +1,14 @@
-"""Datagrams between the processes that use a database.
+"""Unix datagrams between the processes that use a database.
 
-A publisher wakes waiting sessions: "look at this queue". Such a datagram may get lost, as sessions also look by
-themselves. Questions and their answers are datagrams too (``questions``).
+A publisher sends one to wake the sessions that wait for a queue. Losing it is harmless, because sessions also poll.
+Questions and their answers are datagrams too (``questions``).
 
-The sockets are in a folder beside the database, because processes that share the database may each have a /tmp of
-their own, as in containers. They may also see that folder at different paths, so they find a socket by its name
-alone, the last part of its address.
+The sockets are in a folder beside the database, because processes that share the database may each have their own
+/tmp, as in containers. They may also see that folder at different paths, so they find a socket by its name alone, the
+last part of its address.
 
-The whole address is a path in the user's private folder in /tmp, where older versions look for sockets. There it is a
-link to the socket, or the socket itself if the database's file system can have none.
-"""
+The whole address is a path in the user's private folder in /tmp, where older versions look for sockets. That path is
+a link to the socket, or the socket itself if the database's file system does not support sockets."""
 
 import contextlib
 import errno
@@ -27,17 +26,17 @@ from pathlib import Path
 from . import beside
 
 SOCKETS = "-sockets"
-"""What the name of the sockets' folder has after the database's."""
-LONGEST_FOLDER = 60  # bytes; macOS allows 104 for the whole path
-LONGEST_WAKE = 512
+"""The suffix that turns the database's path into that of the sockets' folder."""
+MAX_FOLDER_LENGTH = 60  # bytes; macOS allows 104 for the whole path
+MAX_WAKE_SIZE = 512
 ASKING = b"?"
-"""Begins a question."""
+"""The prefix of a datagram that carries a question."""
 ANYTHING = 0
-"""The number for no queue in particular: look at everything."""
+"""Sent instead of a queue's id, to make a session check for all changes."""
 
 
 def new_address() -> str:
-    """For a ``WakeSocket``."""
+    """Returns a new random address for a ``WakeSocket``."""
     name = secrets.token_hex(6)
     try:
         return os.fspath(_private_folder() / name)
@@ -46,8 +45,8 @@ def new_address() -> str:
 
 
 class WakeSocket:
-    """A socket by which others reach this process. ``address``: what they need for that. If no socket can be made, it
-    is None and ``trouble`` says why: then a session only looks by itself."""
+    """A socket at which other processes reach this one, at ``address``. If it cannot be bound, ``address`` is None
+    and ``trouble`` has the reason; a session then relies on polling."""
 
     def __init__(self, database: str, address: str = "") -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -76,12 +75,12 @@ class WakeSocket:
         self._file = folder / name
 
     def receive(self) -> tuple[set[int], list[bytes]]:
-        """What datagrams have said since the last call: the numbers of queues, and what followed ``ASKING``."""
+        """Reads all pending datagrams. Returns the ids of the queues to check, and the encoded questions."""
         queues: set[int] = set()
         questions: list[bytes] = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                data = self.socket.recv(LONGEST_WAKE)
+                data = self.socket.recv(MAX_WAKE_SIZE)
                 if data.startswith(ASKING):
                     questions.append(data.removeprefix(ASKING))
                 else:
@@ -93,7 +92,7 @@ class WakeSocket:
         _send(self.socket, data, self._database, address)
 
     def present(self) -> bool:
-        """Whether the socket can be found: programs that clean temporary folders may remove it."""
+        """Returns whether the socket's file still exists. Programs that clean temporary folders may remove it."""
         return self.address is not None and self._file.exists()
 
     def close(self) -> None:
@@ -103,13 +102,13 @@ class WakeSocket:
 
 
 def waiting(connection: sqlite3.Connection, queue: int) -> list[str]:
-    """The sockets of the sessions that wait for events of this queue."""
+    """Returns the socket addresses of the sessions that wait for events of this queue."""
     return subscribed(connection, queue, "AND waiting = 1")
 
 
 def subscribed(connection: sqlite3.Connection, queue: int, which: str = "") -> list[str]:
-    """The sockets of all sessions that take events of this queue."""
-    # In one row, because each row costs a switch of the interpreter's lock.
+    """Returns the socket addresses of the queue's subscribers. ``which`` is an additional SQL condition."""
+    # In one row, because fetching each row releases the GIL.
     ((paths,),) = connection.execute(
         "SELECT group_concat(socket, char(10)) FROM subscriptions JOIN holds ON holds.id = subscriptions.hold"  # noqa: S608
         f" WHERE queue = ? {which}",
@@ -119,7 +118,7 @@ def subscribed(connection: sqlite3.Connection, queue: int, which: str = "") -> l
 
 
 def notify(database: str, sockets: Sequence[str], queue: int, enough: int) -> None:
-    """Wakes ``enough`` of these sessions, in no order, so that they share the work."""
+    """Wakes ``enough`` of these sessions, chosen at random so that they share the work."""
     data = str(queue).encode()
     for address in random.sample(sockets, len(sockets)) if len(sockets) > 1 else sockets:
         try:
@@ -134,7 +133,6 @@ def notify(database: str, sockets: Sequence[str], queue: int, enough: int) -> No
 
 
 def _send(sender: socket.socket, data: bytes, database: str, address: str) -> None:
-    """Sends a datagram. Raises OSError if it cannot arrive."""
     folder, _, name = address.rpartition("/")
     try:
         _with_short_name(f"{database}{SOCKETS}", lambda short: sender.sendto(data, f"{short}/{name}"))
@@ -155,7 +153,7 @@ def forget(database: str, address: str) -> None:
 
 def _with_short_name(folder: str, act: Callable[[str], object]) -> None:
     """Calls ``act`` with a name of this folder that fits into the address of a socket. Raises OSError."""
-    if len(os.fsencode(folder)) <= LONGEST_FOLDER:
+    if len(os.fsencode(folder)) <= MAX_FOLDER_LENGTH:
         act(folder)
         return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -166,9 +164,9 @@ def _with_short_name(folder: str, act: Callable[[str], object]) -> None:
 
 
 def _private_folder() -> Path:
-    """The user's own folder for sockets, with a short path. Raises OSError where it is not ours alone."""
+    """Returns the user's private folder for sockets, which has a short path. Raises OSError if it is not private."""
     base = Path(tempfile.gettempdir())
-    if len(os.fsencode(base)) > LONGEST_FOLDER:
+    if len(os.fsencode(base)) > MAX_FOLDER_LENGTH:
         base = Path("/tmp")  # noqa: S108 - the folder beneath is private
     folder = base / f"postroom-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
@@ -187,7 +185,7 @@ def _link(file: Path) -> None:
 
 
 def _sweep(folder: str) -> None:
-    """Removes the sockets of processes that were killed: perhaps nobody uses their database again."""
+    """Removes the sockets of killed processes, whose databases may never be opened again."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         probe.setblocking(False)
         for path in Path(folder).iterdir():
@@ -195,13 +193,13 @@ def _sweep(folder: str) -> None:
                 probe.connect(os.fspath(path))
             except (ConnectionRefusedError, FileNotFoundError):  # nobody listens, or a link leads nowhere
                 path.unlink(missing_ok=True)
-            except OSError:  # nothing of ours
+            except OSError:  # not one of Postroom's sockets
                 continue
 
 
 @functools.cache
 def _sender(_process: int) -> socket.socket:
-    """A child of a fork has one of its own."""
+    """Returns the socket for sending. It is cached by process id, so a forked child gets its own."""
     sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     sender.setblocking(False)
     return sender

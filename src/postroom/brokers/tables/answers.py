@@ -1,4 +1,4 @@
-"""What consumers answer to questions, as it is sent: a line for each report, or one about an event."""
+"""Encodes consumers' answers to questions as JSON lines: one for each report, or a single one about an event."""
 
 from contextlib import suppress
 from typing import Final
@@ -13,12 +13,11 @@ _of_an_event: "Final[msgspec.json.Decoder[bool | InHand | None]]" = msgspec.json
 
 
 def lines(answer: Answer) -> list[bytes]:
-    """The lines of an answer."""
     return [msgspec.json.encode(each) for each in (answer if isinstance(answer, list) else [answer])]
 
 
 def decoded(question: Question, data: bytes) -> Answer:
-    """The answer to this question. None if it cannot be read, as another version's."""
+    """Decodes an answer to ``question``. Returns None if it is unreadable, as that of another version may be."""
     with suppress(msgspec.MsgspecError):
         return _reports.decode_lines(data) if isinstance(question, list) else _of_an_event.decode(data)
     return None

@@ -1,4 +1,4 @@
-"""What sessions claim: for how long, and how many events at once."""
+"""The length of a session's lease, and the number of events that it claims at once."""
 
 from typing import Final
 
@@ -7,17 +7,16 @@ from msgspec import Struct
 from postroom.errors import BrokerError
 
 LEASE: Final = 30.0
-"""Seconds that a session may hold events without a sign of life."""
+"""Seconds for which a session may hold events without renewing its lease."""
 
-FIRST: Final = 100
-"""Events in the first claim."""
-MOST: Final = 1000
-PLENTY: Final = 16 * 2**20
-"""Bytes of events in one claim."""
+FIRST_CLAIM_SIZE: Final = 100
+MAX_CLAIM_SIZE: Final = 1000
+MAX_CLAIM_BYTES: Final = 16 * 2**20
+"""A claim whose bodies exceed this many bytes halves the size of the next claim."""
 
 
 class Lost(BrokerError):
-    """The session was removed by another one, which has released the events that this one held."""
+    """Another session has removed this one as dead, and has released its events."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -27,27 +26,27 @@ class Lost(BrokerError):
 
 
 class TableSubscription(Struct, eq=False):
-    """What a session's thread knows of a queue. ``prefetch`` of 0: nothing more is claimed."""
+    """The state of one subscription in a session's thread. With a ``prefetch`` of 0 it claims nothing more."""
 
     queue: str
     prefetch: int = 0
     paused: bool = False
     held: int = 0
-    hurried: int = 0
-    """How many of those that are held are urgent."""
+    held_urgent: int = 0
+    """How many of the held events are urgent."""
     beyond: int = 0
-    """How many urgent events may be held if there is no room for others."""
+    """How many urgent events may be held when the prefetch is reached."""
     taken: int = 0
-    """How many events there was room for while urgent ones and others may have waited."""
-    limit: int = FIRST
-    """How many events the next claim takes at most."""
+    """How many slots were free while both urgent and other events may have been ready. See ``policy.urgent``."""
+    limit: int = FIRST_CLAIM_SIZE
+    """The maximum number of events in the next claim."""
 
     def claimed(self, events: int, size: int, urgent: bool) -> None:
-        """A claim has brought so many events, with so many bytes."""
+        """Counts the events of a claim as held, and adapts the next claim's limit to their ``size`` in bytes."""
         self.held += events
         if urgent:
-            self.hurried += events
-        if size > PLENTY:
+            self.held_urgent += events
+        if size > MAX_CLAIM_BYTES:
             self.limit = max(1, self.limit // 2)
         elif events == self.limit:
-            self.limit = min(MOST, self.limit * 2)
+            self.limit = min(MAX_CLAIM_SIZE, self.limit * 2)

@@ -1,4 +1,4 @@
-"""A message as columns of a table. Its headers are JSON, or NULL if there are none."""
+"""Converts between messages and table columns. Headers are stored as JSON, or as NULL if there are none."""
 
 import msgspec
 
@@ -6,14 +6,14 @@ from postroom.wire.message import Headers, Message, is_header
 
 
 def message(event_id: str, body: bytes | str, headers: str | None, published: float) -> Message:
-    """A message from its columns. Another program may have written them: the values get the right types."""
+    """Builds a message from its columns. Coerces their types, because another program may have written them."""
     if not isinstance(body, bytes):
         body = str(body).encode()
     return Message(str(event_id), body, decoded(headers), published if isinstance(published, float) else 0.0)
 
 
 def encoded(headers: Headers) -> str | None:
-    """For the column ``headers``. The JSON is ASCII, which a database of any encoding can store."""
+    """Returns the value for the column ``headers``: JSON in ASCII, which a database of any encoding can store."""
     if not headers:
         return None
     try:
@@ -25,13 +25,13 @@ def encoded(headers: Headers) -> str | None:
 
 
 def decoded(column: str | None) -> Headers:
-    """From the column ``headers``. Another program may have written it: what cannot be a header is left out."""
+    """Parses the column ``headers``. Drops invalid values, which another program may have written."""
     if not column:
         return {}
     try:
         return valid(msgspec.json.decode(column))
     except msgspec.DecodeError:
-        import json  # accepts more, such as half a character
+        import json  # accepts more, such as a lone surrogate
 
         try:
             return valid(json.loads(column))
@@ -40,5 +40,5 @@ def decoded(column: str | None) -> Headers:
 
 
 def valid(stored: object) -> Headers:
-    """What can be headers."""
+    """Returns the items of decoded JSON that are valid headers."""
     return {name: value for name, value in stored.items() if is_header(value)} if isinstance(stored, dict) else {}

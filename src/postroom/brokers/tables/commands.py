@@ -1,4 +1,4 @@
-"""What a session's loop asks of the session's thread, and the queue in between."""
+"""The commands that a session's loop sends to the session's thread, and the queue that carries them."""
 
 import asyncio
 import math
@@ -15,21 +15,21 @@ from postroom.wire.reply import Reply
 
 from .sleeper import Sleeper
 
-ACKS_TOGETHER = 0.005
-"""Seconds that a command which is not urgent may wait for others."""
+BATCH_DELAY = 0.005
+"""Seconds for which a non-urgent command may wait, so that it is batched with others."""
 
 
 class Turn(Protocol):
-    """What a command can do with the events that the session holds. ``tag`` is a delivery's.
+    """One batch of a session's database work, on which commands act. ``tag`` is the tag of a delivery.
 
-    Each method returns a result for the broker's thread: whether the event was this session's. It may be known only
-    when the turn has ended."""
+    Each method's result tells the broker's thread whether the session still held the event. The result may be
+    available only after the turn has ended."""
 
     def acknowledge(self, tags: dict[str, list[int]]) -> object:
-        """These events, by queue, are done."""
+        """Deletes these finished events, which are grouped by queue."""
 
     def give_back(self, tags: dict[str, list[int]]) -> object:
-        """These events, by queue, were not started: they go back to where they were, and nothing is counted."""
+        """Returns these unstarted events to their places in their queues, without counting a return."""
 
     def replace(self, queue: str, tag: int, headers: Headers, delay: float) -> object:
         """Replaces an event by a copy with these headers, due in ``delay`` seconds."""
@@ -38,32 +38,30 @@ class Turn(Protocol):
         """Moves an event to the dead letters, with these headers."""
 
     def note(self, tag: int, headers: Headers) -> object:
-        """Writes these headers onto an event, which stays in hand."""
+        """Changes the headers of an event that the session keeps holding."""
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> object:
-        """Puts a reply where the caller of a request looks for it, until ``expires``, in seconds since the epoch."""
+        """Stores a reply for the caller of a request until ``expires``, in seconds since the epoch."""
 
     def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> object:
-        """Claims events of the queue, up to ``prefetch``; 0 ends the subscription. As ``Session.subscribe``."""
+        """Implements ``Session.subscribe``. A ``prefetch`` of 0 ends the subscription."""
 
 
 class Command(Struct):
-    """What the session's loop asks of the session's thread.
+    """A request from the session's loop to the session's thread.
 
-    ``act`` is called in a turn, and again in another one if that fails. ``answer`` gets whether it succeeded, or
-    why the database has refused it.
-    ``epoch``: that of the deliveries it is about, which void it when they are lost; None: it is about none.
-    ``durable``: it has to be on disk before anything else happens.
-    """
+    ``act`` is called in a turn, and again in the next if that turn fails. ``answer`` gets whether it succeeded, or
+    the database's refusal. ``generation`` is that of the deliveries concerned, if any: the command is dropped once
+    they are lost. A ``durable`` command must be on disk before anything else happens."""
 
     act: Callable[[Turn], object]
-    epoch: int | None = None
+    generation: int | None = None
     answer: "asyncio.Future[bool | Refused] | None" = None
     durable: bool = True
 
 
 class CommandQueue(Sleeper):
-    """The loop puts, the thread takes. Commands that are not urgent wake the thread once, not once each."""
+    """Carries commands from the loop to the thread. A run of non-urgent commands wakes the thread only once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +70,7 @@ class CommandQueue(Sleeper):
         self._urgent = self._woken = False
 
     def put(self, command: Command, urgent: bool) -> None:
-        """From the loop."""
+        """Adds a command. Called on the loop."""
         self._commands.append(command)
         if (urgent and not self._urgent) or not self._woken:
             self._urgent = self._urgent or urgent
@@ -83,16 +81,16 @@ class CommandQueue(Sleeper):
         return bool(self._urgent or self._commands)
 
     def due(self) -> float:
-        """When the commands are to be carried out, by ``time.monotonic``."""
+        """Returns when the queued commands must be executed, by ``time.monotonic``."""
         if self._urgent:
             return 0.0
         if self._commands:
             self._since = min(self._since, time.monotonic())
-            return self._since + ACKS_TOGETHER
+            return self._since + BATCH_DELAY
         return math.inf
 
     def take(self) -> list[Command]:
-        """All commands. What is put from now on wakes the thread again."""
+        """Removes and returns all commands. The next ``put`` wakes the thread again."""
         self._urgent = self._woken = False
         self._since = math.inf
         taken = []
@@ -101,7 +99,7 @@ class CommandQueue(Sleeper):
         return taken
 
     def sleep(self, seconds: float, descriptor: int | None) -> bool:
-        """Until there is a command too."""
+        """Sleeps like ``Sleeper.sleep``, and also wakes for a new command."""
         readable = super().sleep(seconds, descriptor)
         if not self._commands:  # it was woken for commands taken before; those that follow must wake it again
             self._woken = False

@@ -1,4 +1,4 @@
-"""How all threads of a process hand what they publish to the one thread that writes it, and wait."""
+"""Passes the publishes of all threads to one writer thread, which commits them in batches."""
 
 import time
 from collections.abc import Sequence
@@ -11,41 +11,40 @@ from postroom.errors import NotPublished, PublishError, PublishUnknown
 from postroom.threads import Gate, ServiceThread, gate
 from postroom.wire.message import Message
 
-LEEWAY: Final = 0.1
-"""Seconds beyond its time that a publish waits to be told what kept it."""
+TIMEOUT_GRACE: Final = 0.1
+"""Seconds that a publish waits beyond its timeout, so that the writer thread can report the cause."""
 
-SHARED: Final = 500
-"""How many calls share one transaction at most, so that it stays short."""
+MAX_CALLS_PER_COMMIT: Final = 500
+"""The maximum number of calls in one transaction, which keeps transactions short."""
 
-SOON: Final = 2.0
-"""Seconds. Consumers look by themselves in time for what is due later."""
+NOTIFY_HORIZON: Final = 2.0
+"""Consumers are notified of a delayed event if it is due within this many seconds. Polling finds later ones."""
 
-CLOSING: Final = 5.0
-"""Seconds that ``close`` may take."""
+CLOSE_TIMEOUT: Final = 5.0
 
 
 class Call(Struct, eq=False):
-    """What a thread publishes at once. The thread that writes it opens ``gate`` when it is done."""
+    """The messages of one publish call. The writer thread opens ``gate`` when it has committed them or failed."""
 
     queue: str
     messages: Sequence[Message]
     due: float | None
-    """By ``time.monotonic``, as ``deadline`` is."""
+    """When the events are due, or None for now. Like ``deadline``, it is by ``time.monotonic``."""
     deadline: float
     gate: Gate
     taken: bool = False
-    """A transaction with it has begun."""
+    """Whether the writer thread has begun a transaction with these messages."""
     given_up: bool = False
-    """The caller has stopped waiting. Do not publish this unless its transaction has begun."""
+    """Whether the caller has stopped waiting. The messages are then dropped, unless their transaction has begun."""
     error: PublishError | None = None
 
     def fail(self, why: str, cause: Exception | None = None) -> None:
-        """It is not published."""
+        """Records that the messages were not published."""
         self.error = NotPublished(f"{self._name()} not published: {why}", [each.id for each in self.messages])
         self.error.__cause__ = cause
 
     def doubt(self, why: str, cause: Exception | None = None) -> None:
-        """Nobody knows whether it is published."""
+        """Records that the messages may or may not have been published."""
         self.error = PublishUnknown(
             f"{self._name()} may or may not be published: {why}; publish again with the same event_id",
             [each.id for each in self.messages],
@@ -58,29 +57,28 @@ class Call(Struct, eq=False):
 
 
 def take(calls: Sequence[Call]) -> list[Call]:
-    """Those whose threads still wait. From now on they are part of a transaction."""
+    """Marks the calls as part of a transaction, and returns those whose callers are still waiting."""
     for call in calls:
-        call.taken = True  # before the look at ``given_up``; the other thread sets that before it looks at this
+        call.taken = True  # before reading ``given_up``; the caller does the two in the opposite order
     return [call for call in calls if not call.given_up]
 
 
 class TablePublisher:
-    """Publishes from all threads of the process through one connection. Only ``_thread`` uses it: each broker writes
-    what that does with a ``Call``. ``_names``: for messages, what may be busy, and what may not answer."""
+    """Publishes for all threads of the process through one connection, which only ``_thread`` uses. A subclass
+    provides that thread. ``_names`` are the subjects of the errors "… was busy" and "… does not answer"."""
 
     _thread: ServiceThread[Any]
     _names: tuple[str, str]
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
-        """As ``Broker.publish``."""
         for start in range(0, len(messages), PUBLISH_WINDOW):
             now = time.monotonic()
             due = now + delay if delay > 0 else None
             call = Call(queue, messages[start : start + PUBLISH_WINDOW], due, now + timeout, gate())
             try:
                 self._thread.put(call)
-                in_time = call.gate.wait(timeout + LEEWAY)
-            except BaseException:  # from outside, such as a time limit's
+                in_time = call.gate.wait(timeout + TIMEOUT_GRACE)
+            except BaseException:  # raised by a signal handler, as at a time limit
                 call.given_up = True
                 raise
             if not in_time:
@@ -95,4 +93,4 @@ class TablePublisher:
 
     def close(self) -> None:
         """Disconnects. The next publish connects again."""
-        self._thread.close(CLOSING)
+        self._thread.close(CLOSE_TIMEOUT)

@@ -1,6 +1,5 @@
-"""Requests and replies. Requests are published as all events are. A reply is a row of a table from the worker's
-answer until its caller has read it, or its time is over.
-"""
+"""Requests and replies. A request is published like any event. Its reply is stored as a row until the caller has read
+it or it expires."""
 
 import logging
 from collections.abc import Callable, Collection, Sequence
@@ -19,15 +18,15 @@ from .watch import Channel, Watch
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-POLL: Final = 0.5
-"""Seconds between looks for replies of which nobody has told."""
+POLL_INTERVAL: Final = 0.5
+"""Seconds between polls for replies, in case a notification is lost."""
 
 
 class Replies(Channel, Protocol):
-    """The replies to one process."""
+    """Reads the replies that are addressed to one process."""
 
     address: str
-    """What workers write into the column ``caller``."""
+    """The value that workers write into the column ``caller`` to reach this process."""
 
     def fetch(self) -> Sequence[tuple[str, Reply]]:
         """Deletes some replies and returns them, each with the id of its request. Empty if there are none. Raises
@@ -35,7 +34,7 @@ class Replies(Channel, Protocol):
 
 
 class Requests(Watch[Replies, None]):
-    """``publish``: that of the broker. ``database``: for messages."""
+    """Publishes requests with the broker's ``publish``, and collects their replies. ``database`` is for logs."""
 
     def __init__(
         self, publish: Callable[[str, Sequence[Message], float, float], None], replies: Replies, database: str
@@ -48,7 +47,6 @@ class Requests(Watch[Replies, None]):
         exit_hooks.disconnecting[self] = Requests.close
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
-        """As ``Broker.request``."""
         self._pending.add(queue, message.id, reply)
         message.headers[h.REPLY_TO] = self._channel.address
         self.add(None)
@@ -62,9 +60,9 @@ class Requests(Watch[Replies, None]):
                 for identity, reply in replies:
                     self._pending.answer(identity, reply)
         except BrokerError as error:
-            return self._trouble.rest(f"replies cannot be read: {error}")
+            return self._trouble.failed(f"replies cannot be read: {error}")
         self._trouble.over(self._database)
-        return POLL
+        return POLL_INTERVAL
 
     def _rest(self) -> None:
         super()._rest()

@@ -1,5 +1,4 @@
-"""The table ``results``: what flows remember, and what events returned. ``postroom.extensions.results`` reads and
-writes it."""
+"""The table ``results``, with the checkpoints of flows and the results of events (``extensions.results``)."""
 
 import sqlite3
 from collections.abc import Sequence
@@ -24,11 +23,11 @@ CREATE TABLE IF NOT EXISTS results (
     "CREATE INDEX IF NOT EXISTS results_expiring ON results (expires) WHERE expires IS NOT NULL",
     "CREATE INDEX IF NOT EXISTS results_of_flows ON results (queue, state, at) WHERE step = ''",
 )
-"""The columns are those of ``postroom.extensions.results.Row``."""
+"""Creates the table in SQLite. Its columns are the fields of ``Row`` in ``extensions.results``."""
 
 
 class InMemory:
-    """The table of a broker in memory."""
+    """The ``ResultsTable`` of the in-memory broker."""
 
     def __init__(self) -> None:
         self._lock = new_lock()
@@ -37,7 +36,6 @@ class InMemory:
             self._database.execute(statement)
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        """As ``brokers.base.ResultsTable``."""
         with self._lock:
             cursor = self._database.execute(statement.replace("%s", "?"), values)
             return cursor.rowcount if changes else cursor.fetchall()

@@ -1,4 +1,4 @@
-"""How all threads of a process use the table ``results``: what they ask for at the same time shares a round trip."""
+"""Runs all threads' statements on the table ``results`` in one thread, which batches concurrent ones."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -8,18 +8,17 @@ from msgspec import Struct
 from postroom.errors import BrokerError
 from postroom.threads import Gate, ServiceThread, gate
 
-PATIENCE: Final = 30.0
-"""Seconds that a statement may take."""
+STATEMENT_TIMEOUT: Final = 30.0
 
-IDLE: Final = 60.0
+IDLE_TIMEOUT: Final = 60.0
 """Seconds without a statement after which the connection is closed."""
 
-TOGETHER: Final = 100
-"""Statements that share a round trip at most."""
+MAX_BATCH_SIZE: Final = 100
+"""The maximum number of statements in one round trip."""
 
 
 class Query(Struct, eq=False):
-    """A statement, and the thread that waits at ``gate`` for what it finds: rows, or how many it ``changes``."""
+    """A statement whose caller waits at ``gate``. ``found`` gets the rows, or their number if it ``changes`` rows."""
 
     statement: str
     values: Sequence[Any]
@@ -30,10 +29,10 @@ class Query(Struct, eq=False):
 
 
 class ResultsThread:
-    """See ``brokers.base.ResultsTable``.
+    """Implements ``brokers.base.ResultsTable``.
 
-    ``carry_out`` gets queries, and writes down what each has found, or its error. What it raises is the error of all.
-    ``failure`` says what an error means. ``disconnect`` is called when there is nothing to do."""
+    ``carry_out`` runs a batch of queries and stores each one's result or error; if it raises, the whole batch fails.
+    ``failure`` converts an error into a BrokerError. ``disconnect`` is called when the thread is idle."""
 
     def __init__(
         self,
@@ -43,29 +42,28 @@ class ResultsThread:
     ) -> None:
         self._carry_out = carry_out
         self._failure = failure
-        self._thread: ServiceThread[Query] = ServiceThread("postroom-results", self._work, disconnect, IDLE)
+        self._thread: ServiceThread[Query] = ServiceThread("postroom-results", self._work, disconnect, IDLE_TIMEOUT)
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        """As ``brokers.base.ResultsTable``."""
         query = Query(statement, values, changes, gate())
         self._thread.put(query)
-        if not query.gate.wait(2 * PATIENCE):
-            raise BrokerError(f"the table of results was busy for {2 * PATIENCE:g} s: try again later")
+        if not query.gate.wait(2 * STATEMENT_TIMEOUT):
+            raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
         if query.error is not None:
             raise self._failure(query.error) from query.error
         return query.found
 
     def close(self) -> None:
         """Disconnects. The next statement connects again."""
-        self._thread.close(IDLE)
+        self._thread.close(IDLE_TIMEOUT)
 
     def _work(self, queries: list[Query]) -> None:
-        for first in range(0, len(queries), TOGETHER):
-            together = queries[first : first + TOGETHER]
+        for first in range(0, len(queries), MAX_BATCH_SIZE):
+            batch = queries[first : first + MAX_BATCH_SIZE]
             try:
-                self._carry_out(together)
-            except Exception as error:  # noqa: BLE001 - raised where it was asked
-                for query in together:
+                self._carry_out(batch)
+            except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+                for query in batch:
                     query.error = query.error or error
-            for query in together:
+            for query in batch:
                 query.gate.open()

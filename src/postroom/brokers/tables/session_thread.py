@@ -1,4 +1,4 @@
-"""The thread of a session: it waits, tries again after errors, and talks with the loop. Each broker adds the work."""
+"""The base of a session's thread: it waits for work, retries after errors, and reports to the loop."""
 
 import asyncio
 import logging
@@ -17,13 +17,13 @@ from .trouble import Trouble
 
 
 class SessionThread(ABC):
-    """Works in the database for a ``TableSession``. It never keeps the interpreter from ending.
+    """The daemon thread that does the database work of a ``TableSession``.
 
-    A broker writes the methods from ``takes`` to ``_close``, and calls those from ``_entered`` to ``_post``.
-    ``kind`` names the thread and its logger, ``database`` is for messages."""
+    A subclass implements the abstract methods, and calls those from ``_entered`` to ``_post``. ``kind`` names the
+    thread and its logger, and ``database`` appears in messages."""
 
     errors: ClassVar[tuple[type[Exception], ...]]
-    """What ``_work`` and ``_leave`` may raise. Anything else ends the thread."""
+    """The exceptions of ``_work`` and ``_leave`` that ``_failed`` handles. Any other exception ends the thread."""
 
     def __init__(self, kind: str, database: str, loop: asyncio.AbstractEventLoop, session: TableSession) -> None:
         self.commands = CommandQueue()
@@ -35,11 +35,11 @@ class SessionThread(ABC):
         self._started: asyncio.Future[None] = loop.create_future()
         self._stopped: asyncio.Future[None] = loop.create_future()
         self._stopping = False
-        # The thread's own.
-        self._epoch = 0
+        # Only the thread uses these.
+        self._generation = 0
         self._taken: list[Command] = []  # and not yet carried out
         self._trouble = Trouble(logging.getLogger(f"postroom.{kind}"))
-        self._rest = 0.0
+        self._backoff = 0.0
 
     # Called on the loop.
 
@@ -51,7 +51,8 @@ class SessionThread(ABC):
         return self._started
 
     def stop(self) -> asyncio.Future[None]:
-        """Carries out all commands, gives back what is in hand, unregisters. The future is done when that is."""
+        """Tells the thread to run the remaining commands, give back its events and unregister. Returns a future that
+        is done when it has."""
         self._stopping = True
         if self._thread is None and not self._stopped.done():
             self._stopped.set_result(None)
@@ -60,81 +61,81 @@ class SessionThread(ABC):
 
     @property
     def troubled(self) -> bool:
-        """The database cannot be used at present, which has been logged; it is tried again."""
-        return self._rest > 0
+        """Whether the thread is backing off after a database error."""
+        return self._backoff > 0
 
     @abstractmethod
     def takes(self, queue: str) -> list[str]:
-        """The lanes of this queue whose events this session takes. In SQLite a queue has one, with its name."""
+        """Returns the lanes of the queue from which this session claims. In SQLite a queue has one, with its name."""
 
-    # All below runs in the thread. First what each broker does.
+    # All below runs in the thread. First, the methods that each broker implements.
 
     @abstractmethod
     def _work(self) -> None:
-        """Does what is to be done now. If the session is not registered, registers it first, with its subscriptions,
-        and calls ``_entered``."""
+        """Does the work that is due. If the session is not registered, first registers it with its subscriptions, and
+        calls ``_entered``."""
 
     @abstractmethod
     def _next_work(self) -> float:
-        """When there is something to do without a command, by ``time.monotonic``."""
+        """Returns when work is due even without a command, by ``time.monotonic``."""
 
     @abstractmethod
     def _sleep(self, seconds: float) -> None:
-        """Until there is a command (``commands.sleep``), others wake this session, or the time is over."""
+        """Sleeps for ``seconds``, or until a command (``commands.sleep``) or a notification arrives."""
 
     @abstractmethod
     def _failed(self, error: Exception) -> tuple[str, bool]:
-        """``_work`` or ``_leave`` has raised this. Does what may help the next try, and calls ``_lose`` if the events
-        in hand are lost. Returns what has happened, and whether the database was only locked. Before the first
-        registration, raises BrokerError for what only a person can mend."""
+        """Handles an error of ``_work`` or ``_leave``: prepares the retry, and calls ``_lose`` if the held events are
+        lost. Returns a message, and whether the database was only locked. Before the first registration, raises
+        BrokerError for a permanent error."""
 
     @abstractmethod
     def _leave(self) -> None:
-        """If the session is registered: carries out the last commands, gives back what is in hand, unregisters."""
+        """Runs the last commands, gives back the held events and unregisters, if the session is registered."""
 
     @abstractmethod
     def _close(self) -> None:
         """Disconnects."""
 
-    # What a broker calls.
+    # Helpers for subclasses.
 
     def _entered(self) -> None:
-        """The session is registered, for the first time or again."""
+        """Reports to the loop that the session is registered, for the first time or after a loss."""
         if self._started.done():
             self._post(self._session.regained)
         self._post(_answer, self._started, None)
 
     def _take_commands(self) -> list[Command]:
-        """Those to be carried out, also what an earlier turn has taken before it failed."""
+        """Returns the commands to run, including those of an earlier turn that failed."""
         for command in self.commands.take():
-            if command.epoch in (None, self._epoch):
+            if command.generation in (None, self._generation):
                 self._taken.append(command)
             else:
                 self._answer(command, False)  # it is for a delivery that is no longer ours
         return self._taken
 
     def _carried_out(self, results: Sequence[object]) -> None:
-        """Answers all commands that were taken. A result may be ``Refused``."""
+        """Answers each taken command with its result, which may be a ``Refused``."""
         taken, self._taken = self._taken, []
         for command, result in zip(taken, results, strict=True):
             self._answer(command, result)
 
     def _lose(self, why: str, exclusive_until: float = 0.0) -> None:
-        """What was in hand is no longer the session's, which must register again. ``exclusive_until``: see
-        ``Session``."""
-        self._epoch += 1
+        """Reports that the session has lost its events and must register again, and drops the commands about them.
+        For ``exclusive_until``, see ``Session``."""
+        self._generation += 1
         for command in self._taken:
-            if command.epoch is not None:
+            if command.generation is not None:
                 self._answer(command, False)
-        self._taken = [command for command in self._taken if command.epoch is None]
+        self._taken = [command for command in self._taken if command.generation is None]
         self._post(self._session.lost, why, exclusive_until)
 
     def _post(self, call: Callable[..., object], *values: object) -> None:
-        """Has the loop call it. All calls come in order."""
+        """Schedules a call on the loop. Calls run in the order in which they were posted."""
         with suppress(RuntimeError):  # the loop was closed, which ``_run`` notices
             self._loop.call_soon_threadsafe(call, *values)
 
-    # The rest is the same for all.
+    # The main loop.
 
     def _run(self) -> None:
         failure: BrokerError | None = None
@@ -142,7 +143,7 @@ class SessionThread(ABC):
             while not self._stopping and not self._loop.is_closed():
                 self._wait()
                 self._attempt()
-            self._say_goodbye()
+            self._try_to_leave()
         except BrokerError as error:
             failure = error
         except Exception as error:  # noqa: BLE001 - our bug: the loop raises it, and the consumer ends
@@ -151,10 +152,10 @@ class SessionThread(ABC):
             self._end(failure)
 
     def _wait(self) -> None:
-        """Returns when there is something to do, or what was wrong may be mended."""
-        rested = time.monotonic() + self._rest
+        """Blocks until there is work, or until the backoff after an error has passed."""
+        retry_at = time.monotonic() + self._backoff
         while not self._stopping:
-            left = (rested if self._rest else self._next_turn()) - time.monotonic()
+            left = (retry_at if self._backoff else self._next_turn()) - time.monotonic()
             if left <= 0:
                 return
             self._sleep(left)
@@ -163,26 +164,28 @@ class SessionThread(ABC):
         return 0.0 if self._taken else min(self._next_work(), self.commands.due())
 
     def _attempt(self) -> None:
-        """If it fails, has ``_wait`` rest for a while."""
+        """Runs ``_work`` once, and sets the backoff if it fails."""
         try:
             self._work()
         except self.errors as error:
-            epoch = self._epoch
+            generation = self._generation
             why, locked = self._failed(error)
-            self._rest = self._trouble.rest(why, locked, told=self._epoch != epoch)  # the consumer logs a loss
+            self._backoff = self._trouble.failed(
+                why, locked, reported=self._generation != generation
+            )  # the consumer logs a loss
         else:
-            self._rest = 0.0
+            self._backoff = 0.0
             self._trouble.over(self._database)
 
-    def _say_goodbye(self) -> None:
+    def _try_to_leave(self) -> None:
         try:
             self._leave()
         except self.errors as error:
             self._trouble.log.warning("%s; events in hand come back by themselves", self._failed(error)[0])
 
     def _end(self, failure: BrokerError | None) -> None:
-        """The thread's last act, also when it could not begin."""
-        self._epoch += 1
+        """Fails the remaining commands, disconnects, and resolves the futures, however the thread has ended."""
+        self._generation += 1
         for command in self._take_commands():
             self._answer(command, False)
         self._close()
@@ -207,4 +210,4 @@ def _answer(future: asyncio.Future[Any], value: object) -> None:
 def _fail(future: asyncio.Future[Any], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # nobody may be waiting any more; without this, asyncio would complain
+        future.exception()  # or asyncio would log "exception was never retrieved"

@@ -1,4 +1,4 @@
-"""How a thread sleeps, so that others can wake it."""
+"""An interruptible sleep."""
 
 import math
 import select
@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 class Sleeper:
-    """One thread sleeps, all others may interrupt it."""
+    """Lets one thread sleep until another thread interrupts it."""
 
     def __init__(self) -> None:
         self._receiver, self._sender = socket.socketpair()
@@ -16,12 +16,12 @@ class Sleeper:
 
     def interrupt(self) -> None:
         """Ends the sleep, or the next one if the thread is awake."""
-        with suppress(OSError):  # full: it will not sleep; closed: it has ended
+        with suppress(OSError):  # the buffer is full of interrupts, or the thread has ended
             self._sender.send(b"!")
 
     def sleep(self, seconds: float, descriptor: int | None) -> bool:
-        """Until somebody interrupts it, ``descriptor`` can be read, or the time is over. Returns whether it can be
-        read."""
+        """Sleeps until an interrupt, until ``descriptor`` is readable, or for ``seconds``. Returns whether the
+        descriptor is readable."""
         poll = select.poll()
         poll.register(self._receiver, select.POLLIN)
         if descriptor is not None:

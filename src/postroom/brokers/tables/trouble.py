@@ -1,37 +1,40 @@
-"""What goes wrong is logged once, and tried again after longer and longer pauses."""
+"""Backoff and logging for database errors that are retried until they end."""
 
 import logging
 import random
 import time
 
-QUIET = 5.0  # how long a database may be locked before that is logged
-FIRST_REST = 0.05
-LONGEST_REST = 2.0
+from postroom.policy.retry import backoff
+
+LOG_LOCKED_AFTER = 5.0  # seconds for which a database may be locked before that is logged
+FIRST_BACKOFF = 0.05
+MAX_BACKOFF = 2.0
 
 
 class Trouble:
-    """From the first failure until something succeeds again."""
+    """Tracks a series of failures, from the first one until the next success."""
 
     def __init__(self, log: logging.Logger) -> None:
         self.log = log
         self._since: float | None = None
-        self._said = ""
-        self._rest = 0.0
+        self._logged = ""
+        self._failures = 0
 
-    def rest(self, why: str, locked: bool = False, told: bool = False) -> float:
-        """How many seconds to wait before the next try. What is said, is said once. ``told``: others have said it."""
+    def failed(self, why: str, locked: bool = False, reported: bool = False) -> float:
+        """Records a failure, and returns the seconds to wait before the retry. Logs ``why`` unless it repeats the
+        last message, or the caller has ``reported`` it already."""
         now = time.monotonic()
         if self._since is None:
-            self._since, self._rest = now, FIRST_REST / 2
-        if why != self._said and not told and not (locked and now - self._since < QUIET):
-            self._said = why
+            self._since, self._failures = now, 0
+        if why != self._logged and not reported and not (locked and now - self._since < LOG_LOCKED_AFTER):
+            self._logged = why
             self.log.warning("%s; trying again until it succeeds", why)
         # A locked file was waited for already, and may be free for a moment only.
-        self._rest = FIRST_REST if locked else min(LONGEST_REST, self._rest * 2)
-        return self._rest * random.uniform(0.5, 1.0)
+        self._failures = 1 if locked else self._failures + 1
+        return backoff(self._failures, FIRST_BACKOFF, random.uniform(0.5, 1.0), MAX_BACKOFF)
 
     def over(self, database: str) -> None:
-        """Something succeeded."""
-        if self._said:
+        """Ends the series of failures, and logs the recovery if a failure was logged."""
+        if self._logged:
             self.log.warning("work with %s goes on", database)
-        self._since, self._said = None, ""
+        self._since, self._logged = None, ""

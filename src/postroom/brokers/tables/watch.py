@@ -1,4 +1,4 @@
-"""A thread that looks for what others write into the database, while somebody in this process waits for that."""
+"""A thread that polls the database for other processes' writes, as long as a caller in this process waits."""
 
 import os
 import time
@@ -10,19 +10,18 @@ from postroom.threads import ServiceThread
 
 from .sleeper import Sleeper
 
-LINGERS: Final = 5.0
-"""Seconds for which the thread stays connected when nobody waits."""
+IDLE_TIMEOUT: Final = 5.0
+"""Seconds for which the thread stays connected while no caller is waiting."""
 
 
 class Channel(Protocol):
-    """How the thread hears that there may be something. It connects when it is first used, and again after
-    ``close``."""
+    """The source of the thread's notifications. It connects on first use, and again after ``close``."""
 
     def fileno(self) -> int | None:
-        """Can be read when there is something to hear. None if it is not connected."""
+        """Returns a descriptor that becomes readable when a notification arrives, or None if not connected."""
 
     def hear(self) -> Collection[str]:
-        """What others have said since the last call. Raises nothing."""
+        """Returns the notifications that have arrived since the last call. Never raises."""
 
     def close(self) -> None:
         """Disconnects."""
@@ -33,17 +32,17 @@ T = TypeVar("T")
 
 
 class Watch(ABC, Generic[C, T]):
-    """For all threads of one process: see ``own``. ``T``: what somebody waits for."""
+    """Watches the database for all threads of one process (see ``own``). ``T`` describes what a caller waits for."""
 
     def __init__(self, name: str, channel: C) -> None:
-        self._thread: ServiceThread[T | None] = ServiceThread(name, self._turn, self._rest, LINGERS)
+        self._thread: ServiceThread[T | None] = ServiceThread(name, self._turn, self._rest, IDLE_TIMEOUT)
         self._channel = channel
         self._sleeper = Sleeper()
         self._closing = False
         self._heard: Collection[str] = ()
 
     def add(self, wanted: T | None) -> None:
-        """The next ``_look`` gets it. Returns at once."""
+        """Passes ``wanted`` to the next ``_look``, and wakes the thread. Does not block."""
         self._thread.put(wanted)
         self._sleeper.interrupt()
 
@@ -58,10 +57,10 @@ class Watch(ABC, Generic[C, T]):
 
     @abstractmethod
     def _look(self, new: list[T], heard: Collection[str]) -> float | None:
-        """Looks for those who wait. Returns the seconds until the next look, and None if nobody waits."""
+        """Polls for the waiting callers. Returns the seconds until the next poll, or None if no caller is waiting."""
 
     def _rest(self) -> None:
-        """Nobody has waited for some time, or ``close`` was called."""
+        """Disconnects. Called when the thread has been idle for a while, and on ``close``."""
         self._channel.close()
 
     def _turn(self, items: list[T | None]) -> None:
@@ -84,6 +83,6 @@ W = TypeVar("W", bound=Watch[Any, Any])
 
 
 def own(watches: dict[int, W], new: Callable[[], W]) -> W:
-    """That of this process, by its number: the child of a fork must not touch its parent's."""
+    """Returns this process's watch, creating it if necessary. A forked child must not use its parent's."""
     pid = os.getpid()
     return watches.get(pid) or watches.setdefault(pid, new())
