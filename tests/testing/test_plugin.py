@@ -158,7 +158,7 @@ def test_workers_publish_to_one_another(postroom: Room) -> None:
 
 
 def test_no_end_is_an_error(postroom: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.testing.drain.MOST", 50)
+    monkeypatch.setattr("postroom.testing.drain.MAX_RUNS", 50)
 
     @assign_queue("echo")
     def echo(text: str) -> None:

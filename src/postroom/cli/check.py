@@ -17,7 +17,7 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.operate import run_checks
 from postroom.operate.formatting import counted, span
 from postroom.operate.import_application import load
-from postroom.operate.run_checks import Measure, Outcome, Status, worst_first
+from postroom.operate.run_checks import CheckResult, Measure, Status, worst_first
 from postroom.policy.checks import Bounds, CheckState, Level
 from postroom.printable import safe
 from postroom.runtime.runtime import connect, settings
@@ -86,13 +86,13 @@ def run(args: Any) -> int:
             _write(Path(args.cron), outcome.level, head)
         except OSError as error:
             why = f"the state cannot be written to {args.cron}: {error}"
-            outcome = Outcome([Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
+            outcome = CheckResult([Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
             head, *details = _lines(args.what, outcome)
     print("\n".join([head, *details]))
     return outcome.level
 
 
-def _outcome(args: Any) -> Outcome:
+def _outcome(args: Any) -> CheckResult:
     own = {"outbox": _of_outbox, "live": _of_live_servers}
     try:
         return own.get(args.what, _of_queues)(args)
@@ -103,10 +103,10 @@ def _outcome(args: Any) -> Outcome:
     except PostroomError as error:
         why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
     about = args.what if args.what in own else run_checks.all_of(args.names)
-    return Outcome([Status(level, state, about, why, "postroom doctor")], [])
+    return CheckResult([Status(level, state, about, why, "postroom doctor")], [])
 
 
-def _of_queues(args: Any) -> Outcome:
+def _of_queues(args: Any) -> CheckResult:
     def bounds(queue: str) -> Bounds:
         declared = run_checks.declared_bounds(queue)
         return structs.replace(
@@ -121,7 +121,7 @@ def _of_queues(args: Any) -> Outcome:
     return run_checks.of_queues(args.what, broker_for(args), args.names, bounds)
 
 
-def _of_outbox(args: Any) -> Outcome:
+def _of_outbox(args: Any) -> CheckResult:
     if args.warning > args.critical:
         raise UsageError("--warning must not be above --critical")
     current = settings_for(args)
@@ -130,7 +130,7 @@ def _of_outbox(args: Any) -> Outcome:
     return run_checks.outbox(args.names, (args.warning, args.critical))
 
 
-def _of_live_servers(args: Any) -> Outcome:
+def _of_live_servers(args: Any) -> CheckResult:
     try:
         places = [address(name) for name in args.names]
     except argparse.ArgumentTypeError as error:
@@ -140,7 +140,7 @@ def _of_live_servers(args: Any) -> Outcome:
         load(current.app)
         if settings().live_secret is None:
             what = "not used, as there is no setting live_secret"
-            return Outcome([Status(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
+            return CheckResult([Status(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
     return run_checks.live(places or [("127.0.0.1", settings().live_port)])
 
 
@@ -163,7 +163,7 @@ def _forbidden_file() -> str | None:
     )
 
 
-def _lines(what: str, outcome: Outcome) -> list[str]:
+def _lines(what: str, outcome: CheckResult) -> list[str]:
     statuses = worst_first(outcome.statuses)
     text = outcome.fine or counted(len({status.queue for status in statuses}), "queue")
     if bad := [status for status in statuses if status.level]:

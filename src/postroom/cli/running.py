@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import structs
 
 from postroom.operate.formatting import UNKNOWN, first_line, progress, span
-from postroom.operate.listing import PATIENCE, listing
+from postroom.operate.listing import REPORT_TIMEOUT, listing
 from postroom.printable import json_line, safe, safe_lines
 
 from .app_and_broker import broker_for
@@ -30,7 +30,7 @@ def run(args: Any) -> None:
     if listed.silenced:
         print(typed(first_line(listed.silenced)), file=sys.stderr)
     elif silent:
-        what = f"not every consumer of {', '.join(map(safe, silent))} has answered within {PATIENCE:g} s"
+        what = f"not every consumer of {', '.join(map(safe, silent))} has answered within {REPORT_TIMEOUT:g} s"
         print(typed(f"{what}: try again, or see postroom check worker"), file=sys.stderr)
     if args.json:
         for each, report in running:

@@ -42,7 +42,7 @@ if django.VERSION >= (6,) and django_settings.is_overridden("TASKS"):
 
 @checks.register
 def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Wrong declarations of queues and workers, and workers that cannot be imported."""
+    """Reports wrong declarations of queues and workers, and workers that cannot be imported."""
     failed = list(_failed_imports(app_configs or apps.get_app_configs()))
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
     wrong = [
@@ -113,7 +113,7 @@ def _why_not_once(assignment: Assignment) -> str:
 
 @checks.register
 def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Settings that cannot be read. ``postroom doctor`` checks whether they work."""
+    """Reports malformed settings. ``postroom doctor`` checks whether valid ones work."""
     try:
         current = settings()
         connect(current.broker)  # parses the URL, and opens no connection
@@ -127,7 +127,7 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
 
 @checks.register
 def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Settings such as POSTROOM_BROKER: that is the name of a variable of the environment."""
+    """Reports Django settings such as POSTROOM_BROKER, which work only as environment variables."""
     given = getattr(django_settings, "POSTROOM", {})
     return [
         Warning(
@@ -143,7 +143,7 @@ def check_names_of_settings(app_configs: Iterable[Any] | None = None, **kwargs: 
 
 @checks.register
 def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Processors that publish, because the settings name them, and have no worker, because they are not installed."""
+    """Reports processors that the settings use but INSTALLED_APPS lacks: their events would have no worker."""
     backends = (
         [mailer.get("BACKEND", "") for mailer in django_settings.MAILERS.values()]
         if hasattr(django_settings, "MAILERS")
@@ -163,7 +163,7 @@ def check_processors(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
 
 
 def _processors_of(path: str) -> Iterator[str]:
-    """Those that this function or class belongs to, or that it inherits from."""
+    """Yields the processor apps that define the function or class at ``path``, or one of its base classes."""
     try:
         named = import_string(path)
     except Exception:  # noqa: BLE001 - Django reports it, and only where it needs it
@@ -176,7 +176,7 @@ def _processors_of(path: str) -> Iterator[str]:
 
 @checks.register
 def check_sqlite(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """SQLite databases on which transactions do not wait for one another."""
+    """Reports SQLite databases whose transactions fail on a lock instead of waiting for it."""
     return [
         Warning(
             f"On SQLite database {alias!r} a transaction that reads before it writes can fail with "
@@ -199,7 +199,7 @@ def _is_deferred(alias: str) -> bool:
 
 @checks.register(checks.Tags.database)
 def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Missing tables, and an outbox that nobody empties. Only ``manage.py check --database …`` runs it."""
+    """Reports missing tables, and an outbox without a relay. Only ``manage.py check --database …`` runs it."""
     messages: list[CheckMessage] = []
     for alias in databases or ():
         with _left_closed(connections[alias]):
@@ -255,7 +255,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
 
 @checks.register(checks.Tags.security, deploy=True)
 def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """``manage.py check --deploy``: settings that are not safe in production."""
+    """Reports settings that are not safe in production, for ``manage.py check --deploy``."""
     if check_settings():
         return []  # it reports the error itself
     current = settings()

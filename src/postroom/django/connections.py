@@ -1,8 +1,7 @@
-"""What Django does around each request, around each ``consume``.
+"""Manages database connections around each ``consume``, as Django does around each request.
 
 A database connection that is broken or older than CONN_MAX_AGE is closed before and after ``consume``, on the thread
-that uses it. If a transaction is open before ``consume``, it belongs to a test and stays as it is.
-"""
+that uses it. If a transaction is open before ``consume``, it belongs to a test and stays as it is."""
 
 import asyncio
 import logging
@@ -40,17 +39,17 @@ class FreshConnections(ConsumeMiddleware):
 
 
 def keep_caches() -> None:
-    """Every event has a new context, where Django keeps the clients of its caches. So each event would connect to its
-    cache again. After this, Django keeps them for each thread, as it does with databases."""
+    """Makes Django keep its cache clients for each thread, as it does with databases. By default it keeps them in the
+    context, which is new for each event, so each event would connect again."""
     caches._connections = Local(thread_critical=True)  # type: ignore[attr-defined]
 
 
 def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-    """Middleware for ``around_consume``."""
+    """Closes stale database connections before and after the worker. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
         set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup()` sets it only for its own thread
     if asyncio._get_running_loop() is not None:
-        yield from _of_a_task()
+        yield from _around_async_worker()
         return
     held = _before()
     try:
@@ -67,10 +66,10 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
 _idle: list[ThreadSensitiveContext] = []
 
 
-def _of_a_task() -> Iterator[None]:
-    """For async workers. ``sync_to_async`` runs their queries on another thread: here one for each event in hand. By
-    default all tasks share one thread, and the end of one event would close a connection that another is using. The
-    threads are reused, and their connections live as long as CONN_MAX_AGE says."""
+def _around_async_worker() -> Iterator[None]:
+    """Gives each event of an async worker its own thread for the queries that ``sync_to_async`` runs. By default all
+    tasks share one thread, and the end of one event would close a connection that another is using. The threads are
+    reused, and their connections live as long as CONN_MAX_AGE says."""
     context = _idle.pop() if _idle else ThreadSensitiveContext()
     token = SyncToAsync.thread_sensitive_context.set(context)
     _on_thread_of(context, _before)

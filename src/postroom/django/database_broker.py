@@ -38,17 +38,16 @@ _used: dict[str, tuple[str, ...]] = {}
 _elsewhere: dict[ConnectionTarget, Broker] = {}
 """Brokers for connections of that alias that lead to other databases."""
 
-_MOST_ELSEWHERE: Final = 16
+_MAX_ELSEWHERE: Final = 16
 
 
 def remember_names() -> None:
-    """Call it before any test runner begins."""
+    """Records the configured name of each database. Call it before a test runner changes the names."""
     _names.update((alias, str(database["NAME"])) for alias, database in connections.settings.items())
 
 
 def url_of(using: str) -> tuple[str, bool]:
-    """The broker's URL, and whether the database has another name than in the settings, as in tests. Raises
-    SettingsError."""
+    """Returns the broker's URL, and whether the database has been renamed, as in tests. Raises SettingsError."""
     alias = using or DEFAULT_DB_ALIAS
     if alias not in connections:
         raise SettingsError(
@@ -94,7 +93,7 @@ def _url(connection: Any, instead: Mapping[str, Any]) -> str:
 
 
 def when_connected(connection: Any, **kwargs: Any) -> None:
-    """Django has opened a connection, the first one after a test runner has given the alias another database."""
+    """Receives ``connection_created``, the first sign that a test runner has given an alias another database."""
     if connection.alias == NO_DB_ALIAS:
         _close_elsewhere()
         if _used:
@@ -112,14 +111,14 @@ def follow() -> None:
 
 
 def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | None:
-    """What publishes in a transaction on this connection. A connection of the broker's alias always publishes to the
-    database that it leads to, also if a thread has settings of its own, or they have changed since it was opened."""
+    """Returns the publisher for transactions on this connection. A connection of the broker's alias always publishes
+    to its own database, even if a thread has settings of its own, or they have changed since it was opened."""
     transactions = current().transactions()
     if transactions is None or its_alias != _alias_for(current().configuration.version) or transactions.is_at(place):
         return transactions
     broker = _elsewhere.get(place)
     if broker is None:
-        if len(_elsewhere) >= _MOST_ELSEWHERE:
+        if len(_elsewhere) >= _MAX_ELSEWHERE:
             _close_elsewhere()
         broker = _elsewhere.setdefault(place, _broker_at(its_alias, place))
     return broker.transactions
@@ -143,12 +142,12 @@ def _close_elsewhere() -> None:
 
 @lru_cache(1)
 def _alias_for(version: int) -> str | None:
-    """``alias``, as long as the settings stay the same. Reading them is too slow for every publish."""
+    """Caches ``alias`` for one version of the settings. Reading them is too slow for every publish."""
     return alias()
 
 
 def alias() -> str | None:
-    """That of the database which is the broker."""
+    """Returns the alias of the database that is the broker, or None."""
     try:
         database = settings().database
     except SettingsError:
@@ -157,8 +156,8 @@ def alias() -> str | None:
 
 
 def make_tables(using: str, **kwargs: Any) -> None:
-    """After ``migrate``: the broker's tables, if it is this database. After a test that commits, Django empties the
-    tables of all models and calls this too. So a test database's queues are emptied here."""
+    """Creates the broker's tables after ``migrate``, if it is this database. Django also calls this when it flushes
+    the database after a test that commits, so a test database's queues are emptied here."""
     if using != alias():
         return
     broker = connect(settings().broker)

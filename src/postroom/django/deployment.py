@@ -15,7 +15,7 @@ from .manage import started_by
 
 
 def programs() -> Programs:
-    """Those of this project. They are started by its ``manage.py``, if it has one."""
+    """Returns how this project's programs are started: by its ``manage.py``, if it has one."""
     base_dir = settings().base_dir
     manage = started_by() or [f"{base_dir}/manage.py"]
     by_module = manage[0] == "-m"  # which is found from the current folder
@@ -35,8 +35,8 @@ def programs() -> Programs:
 
 
 def _name(folder: Path) -> str:
-    """The folder's name, because many projects call their settings ``config.settings``. Other settings of the same
-    project add their name: ``shop-staging`` for ``config.settings.staging``."""
+    """Names the deployment after its folder, because many projects call their settings ``config.settings``. Other
+    settings of the same project add their name: ``shop-staging`` for ``config.settings.staging``."""
     parts = os.environ.get("DJANGO_SETTINGS_MODULE", "").split(".")[1:]
     return "-".join([folder.name, *(part for part in parts if part != "settings")])
 

@@ -1,7 +1,6 @@
-"""How far an event is, on a page of the user who may see it.
+"""Shows an event's progress on a page of the user who may see it.
 
-The page has a signed address, which names the event and the user. The middleware ``live.live_events`` answers there.
-"""
+The page has a signed URL, which names the event and the user. The middleware ``live.live_events`` answers there."""
 
 import time
 from typing import Final
@@ -22,23 +21,23 @@ from postroom.wire.message import created
 PATH: Final = "/postroom-event"
 TEMPLATE: Final = "postroom/event_progress.html"
 VALID: Final = 7 * 86400
-"""Seconds for which a page that stays open can ask."""
+"""Seconds for which an open page can poll the URL."""
 PUBLISHED_WITHIN: Final = 10
 """Seconds in which an event may still wait in the outbox, or for the end of the transaction that renders the page."""
 OLD_PUBLISHED_WITHIN: Final = 2
-"""The same for an event whose id is older than that: mostly it has ended, and only a long transaction is late."""
+"""The same for an event with an older id. It has usually ended, unless a long transaction delays it."""
 
 _SALT: Final = "postroom.event"
 
 
 def address(queue: str, event_id: str, user: str) -> str:
-    """Where the page of this user asks how far the event is."""
+    """Returns the signed URL at which this user's page polls the event's progress."""
     signed = signing.dumps([queue, event_id, user], salt=_SALT)
     return f"{get_script_prefix().rstrip('/')}{PATH}?{urlencode({'event': signed})}"
 
 
 def answer(request: HttpRequest, user: str) -> HttpResponse:
-    """What the page shows now. The page says which state it has ``seen`` last."""
+    """Returns the event's state and HTML as JSON. ``?seen`` is the state that the page has shown last."""
     signed, seen = request.GET.get("event", ""), request.GET.get("seen", "")
     try:
         queue, event_id, its_user = signing.loads(signed, salt=_SALT, max_age=VALID)
@@ -57,7 +56,7 @@ def answer(request: HttpRequest, user: str) -> HttpResponse:
 
 
 def _may_come(signed: str, event_id: str) -> bool:
-    """Whether an event that is unknown may not be published yet. The page was rendered when ``signed`` was made."""
+    """Returns whether an unknown event may still be published. ``signed`` dates from the rendering of the page."""
     made = created(event_id)
     old = made is not None and time.time() - made > PUBLISHED_WITHIN
     try:
@@ -68,7 +67,7 @@ def _may_come(signed: str, event_id: str) -> bool:
 
 
 def shown(queue: str, event_id: str, status: EventStatus) -> SafeString:
-    """The template, which a project may replace by its own."""
+    """Renders the progress template, which a project may override."""
     fraction = 1.0 if status.state == "done" else status.progress and status.progress.fraction
     context = {
         "queue": queue,

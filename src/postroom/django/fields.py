@@ -6,7 +6,7 @@ from django.db import models
 
 
 class ExactText(models.CharField):  # type: ignore[type-arg]  # Django's fields take no type at run time
-    """Texts are equal only if each character is. MariaDB and MySQL would ignore case and accents."""
+    """A CharField that is compared exactly. By default MariaDB and MySQL ignore case and accents."""
 
     def db_type(self, connection: Any) -> str:
         kind = str(super().db_type(connection))

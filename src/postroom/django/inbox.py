@@ -41,11 +41,11 @@ TABLE: Final = "postroom_inbox"
 
 # Error codes after which the same transaction can succeed if it runs again: a deadlock (40P01, 1213), or a conflict
 # with another transaction at REPEATABLE READ and SERIALIZABLE (40001, and MariaDB's 1020).
-_AGAIN: Final = ("40001", "40P01", 1213, 1020)
-_HELD: Final = ("55P03", 1205, 5)  # the wait for another transaction took too long
+_RETRYABLE: Final = ("40001", "40P01", 1213, 1020)
+_LOCK_TIMEOUTS: Final = ("55P03", 1205, 5)  # the wait for another transaction took too long
 
 _LONG: Final = 1.0  # seconds that a worker may lock SQLite before we warn
-_PAUSE: Final = 60.0  # between two such warnings
+_WARNING_INTERVAL: Final = 60.0  # between two such warnings
 
 # The database's clock, because a wrong clock on one machine would make all machines forget their events.
 _INTO: Final = "INTO postroom_inbox (queue, event_id, at, run)"
@@ -96,7 +96,7 @@ class Inbox:
                 "would never be committed; use another alias"
             )
         self._cleanup = InboxCleanup(self._alias)
-        self._warned = -_PAUSE
+        self._warned = -_WARNING_INTERVAL
 
     def start(self) -> None:
         """Raises PostroomError if the table is missing, or the database cannot be reached."""
@@ -132,32 +132,32 @@ class Inbox:
 
         database = connections[self._alias]
         # Nearly always a whole batch is new, and without ON CONFLICT PostgreSQL inserts it faster.
-        hoping = database.vendor == "postgresql" and len(ids) > 1
+        optimistic = database.vendor == "postgresql" and len(ids) > 1
         while True:
             try:
-                return self._recording(database, ids, begin, hoping)
+                return self._recording(database, ids, begin, optimistic)
             except IntegrityError:
-                if begun or not hoping:
+                if begun or not optimistic:
                     raise
-                hoping = False
+                optimistic = False
             except (OperationalError, ProgrammingError) as error:
                 if not begun and Dialect(database.vendor, error=Error).is_missing_table(error):
                     self.start()  # a flow has not called this before
                 code = code_of(error)
-                if code in _AGAIN:
+                if code in _RETRYABLE:
                     why = "wants the transaction run again"
-                elif code in _HELD and not begun:
+                elif code in _LOCK_TIMEOUTS and not begun:
                     why = "is locked by another transaction"
                 else:
                     raise
                 raise Retry(f"database {self._alias!r} {why}: {error}", after=random.uniform(0.1, 1.0)) from error
 
     def _recording(
-        self, database: BaseDatabaseWrapper, ids: Sequence[str], do: Callable[[list[int]], Any], hoping: bool
+        self, database: BaseDatabaseWrapper, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool
     ) -> Any:
         run = f"?{secrets.token_hex(8)}"  # unlike any key
         with transaction.atomic(self._alias):
-            fresh = self._begin(database, run, ids, hoping)
+            fresh = self._begin(database, run, ids, optimistic)
             locked = time.monotonic()  # on SQLite, no other connection can write now
             try:
                 done = do(fresh)
@@ -173,9 +173,9 @@ class Inbox:
         self._cleanup.recorded += len(fresh)
         return done
 
-    def _begin(self, database: BaseDatabaseWrapper, run: str, ids: Sequence[str], hoping: bool) -> list[int]:
+    def _begin(self, database: BaseDatabaseWrapper, run: str, ids: Sequence[str], optimistic: bool) -> list[int]:
         """Records the ids and the run. Returns the positions of the ids that no finished run has recorded. On
-        PostgreSQL, if it is ``hoping`` that all are new, it raises IntegrityError if one is not."""
+        PostgreSQL, an ``optimistic`` insert raises IntegrityError if an id is not new."""
         places: dict[str, int] = {}
         for place, each in enumerate(ids):
             places.setdefault(key(each, _PLAIN_ID), place)
@@ -184,7 +184,7 @@ class Inbox:
         rows = [*keys, run]
         with database.cursor() as cursor:
             if database.vendor == "postgresql":
-                statement = _POSTGRESQL if hoping else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
+                statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
                 cursor.execute(statement, (self._queue, run, " ".join(rows)))
             elif database.vendor == "sqlite":
                 cursor.execute(_SQLITE, (self._queue, run, json.dumps(rows)))
@@ -196,8 +196,7 @@ class Inbox:
         return sorted(places[each] for each in keys)
 
     def _unfinished(self, cursor: Any, run: str, keys: list[str]) -> list[str]:
-        """Returns those that this run has recorded, and those of a run that committed them but never finished, which
-        this one takes over."""
+        """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""
         cursor.execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys))
         found = cursor.fetchall()
         taken = []
@@ -233,7 +232,7 @@ class Inbox:
 
     def _warn_if_long(self, seconds: float) -> None:
         now = time.monotonic()
-        if seconds < _LONG or now - self._warned < _PAUSE:
+        if seconds < _LONG or now - self._warned < _WARNING_INTERVAL:
             return
         self._warned = now
         log.warning(
@@ -246,10 +245,9 @@ class Inbox:
         )
 
     def tidy(self) -> None:
-        """See ``runtime.database.Inbox``."""
-        self._cleanup.go_on()
+        self._cleanup.run_if_due()
 
 
 def key(text: str, plain: re.Pattern[str]) -> str:
-    """What the table stores for a queue's name or an event's id. It is unique in every collation."""
+    """Returns the stored form of a queue's name or an event's id, which is unique in every collation."""
     return text if plain.fullmatch(text) else "#" + hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()

@@ -36,14 +36,14 @@ class InboxCleanup:
 
     def __init__(self, alias: str) -> None:
         self.recorded = 0
-        """Ids that were added. Threads may lose a count, which does not matter."""
+        """Ids added since the last cleanup. A race between threads may lose a count, which does not matter."""
         self._alias = alias
         self._due = 0.0
         self._lock = new_lock()
 
-    def go_on(self) -> None:
-        """Deletes some ids if it is time, and no other thread does it. Each step is a transaction of its own. Errors
-        are logged, because they do not concern the events before."""
+    def run_if_due(self) -> None:
+        """Deletes some expired ids if a cleanup is due and not yet running. Each step is a transaction of its own.
+        Errors are logged, because they do not concern the events before."""
         if not self.recorded or (self.recorded < AFTER_EVENTS and time.monotonic() < self._due):
             return
         if not self._lock.acquire(blocking=False):
@@ -67,7 +67,7 @@ class InboxCleanup:
             self._lock.release()
 
     def _delete(self, most: int) -> int:
-        """Returns how many it deleted."""
+        """Deletes up to ``most`` expired ids, and returns how many."""
         database = connections[self._alias]
         if database.in_atomic_block:  # a test's own transaction
             return 0
@@ -90,8 +90,8 @@ class InboxCleanup:
 
 
 def _delete_by_key(cursor: Any, before: float, most: int) -> None:
-    """For MySQL. It locks every row that a DELETE reads, also rows that are not deleted, and another worker would
-    wait for them. So the keys are read first."""
+    """Deletes expired ids on MySQL. A DELETE there locks every row that it reads, which would block other workers, so
+    the keys are read first."""
     cursor.execute(_OLD, (before, most))
     keys = sorted(cursor.fetchall())
     if keys:

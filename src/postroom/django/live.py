@@ -35,7 +35,7 @@ TOKEN_PATH = "/postroom-live-token"  # noqa: S105 - an address
 """Answered by the middleware: an open page fetches a new cookie here when its token has expired."""
 
 SESSION = "postroom_live"
-"""Where Django's session has its name for live events. Its own key may change while the user stays logged in."""
+"""The session's entry that identifies it for live events. Django's session key may change during a login."""
 
 log = logging.getLogger("postroom")
 
@@ -44,12 +44,12 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
     """For MIDDLEWARE, after AuthenticationMiddleware."""
 
     async def __acall__(self, request: HttpRequest) -> HttpResponse:
-        """Spares ``process_response`` the way to a thread and back: it waits for nothing."""
+        """Calls ``process_response`` without the usual switch to a thread, because it never blocks."""
         response = await sync_to_async(self.process_request)(request) or await self.get_response(request)  # type: ignore[misc]
         return self.process_response(request, response)
 
     def process_request(self, request: HttpRequest) -> HttpResponse | None:
-        """Takes the stream's position. Answers at our own addresses."""
+        """Records the stream's position, and serves the URLs for tokens and for progress."""
         request.live_since = time.time()  # type: ignore[attr-defined]
         if request.path_info == TOKEN_PATH:
             rights = new_token(request)
@@ -62,7 +62,7 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
         return None
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Sends the token, or deletes it."""
+        """Sets or deletes the cookie with the token."""
         fresh = getattr(request, "live_token", None)
         path = "/" + live_url().partition("/")[2]
         if fresh is not None:
@@ -109,7 +109,7 @@ def user_of(request: HttpRequest) -> str:
 
 
 def session_of(request: HttpRequest) -> str:
-    """The name of the user's session; empty if it has none."""
+    """Returns the id of the session for live events; empty if there is none."""
     session = getattr(request, "session", None)
     return "" if session is None else str(session.get(SESSION, ""))
 
@@ -144,7 +144,7 @@ def _log_in(sender: object, request: HttpRequest | None, **_: object) -> None:
 
 
 def _log_out(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
-    """Other tabs of this browser are still connected. The user's other devices stay so."""
+    """Revokes this session's tokens, which disconnects the browser's other tabs but not the user's other devices."""
     if request is None or user is None or settings().live_audiences is None:
         return
     request.live_logout = True  # type: ignore[attr-defined]

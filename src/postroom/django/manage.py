@@ -47,7 +47,7 @@ def reports_wrong_declarations() -> bool:
 
 
 def remember() -> None:
-    """Call it before this process is replaced: the processes after it will run the same program."""
+    """Stores the command line in the environment for ``repeat``. Call it before this process is replaced."""
     os.environ.pop(VARIABLE, None)
     # Workers need real threads. If manage.py replaces them, as gevent does, executors load only the settings.
     if not inspect.isbuiltin(_thread.start_new_thread):
@@ -60,8 +60,8 @@ def remember() -> None:
 
 
 def started_by() -> list[str]:
-    """What stands before the Django command that runs: ``["/srv/shop/manage.py"]`` or ``["-m", "shop"]``. Empty if
-    none runs."""
+    """Returns the words before the running Django command, such as ``["/srv/shop/manage.py"]`` or ``["-m", "shop"]``.
+    Empty if no command runs."""
     typed, command = _typed(), words()[1:2]
     return typed[: typed.index(command[0])] if command and command[0] in typed else []
 

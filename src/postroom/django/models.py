@@ -39,8 +39,7 @@ class Inbox(models.Model):
 
 
 class Result(models.Model):
-    """What is remembered of a flow, or of one of its steps. The columns are those of
-    ``postroom.extensions.results``."""
+    """The stored state of a flow or of one of its steps. ``postroom.extensions.results`` describes the columns."""
 
     pk = models.CompositePrimaryKey("queue", "event", "step", "item")
     queue = ExactText(max_length=100)

@@ -37,11 +37,11 @@ def databases() -> list[Source]:
     return [
         Source(alias, partial(opened, alias), alias != of_broker, f"manage.py migrate --database {alias}")
         for alias in connections
-        if connections[alias].vendor in VENDORS and _may_have_one(alias)
+        if connections[alias].vendor in VENDORS and _may_have_outbox(alias)
     ]
 
 
-def _may_have_one(alias: str) -> bool:
+def _may_have_outbox(alias: str) -> bool:
     return bool(router.allow_migrate_model(alias, apps.get_model("postroom", "outbox")))
 
 
@@ -75,7 +75,7 @@ def _publish_at_once(queue: str, messages: Sequence[Message], delay: float) -> N
 
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
-    """As ``Broker.cancel``. In a transaction, the commit cancels it, and this returns None."""
+    """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
     database_broker.follow()
     alias = _alias_in_transaction(None)
     if alias is not None:
@@ -100,15 +100,15 @@ def _cancel_at_once(queue: str, event_id: str, running: bool) -> bool | None:
 
 
 def _alias_in_transaction(using: str | None) -> str | None:
-    """That of the transaction which the event is written in. None if no open transaction can write."""
+    """Returns the alias of the transaction that an event joins. None if no open transaction can write."""
     return next((each.alias for each in _with_transactions(using) if _may_write(each)), None)
 
 
 def _read_only_for_now(using: str | None) -> Any:
-    """A read-only connection that the routers do not treat as a replica. It may be a primary that is fenced
+    """Returns a read-only connection that the routers do not treat as a replica. It may be a primary that is fenced
     or has failed over. Then a write will roll its transaction back, so an event has to wait for the commit."""
-    in_atomic = (each for each in _with_transactions(using) if each.in_atomic_block and not _is_a_tests(each))
-    return next((each for each in in_atomic if _may_have_one(each.alias)), None)
+    in_atomic = (each for each in _with_transactions(using) if each.in_atomic_block and not _belongs_to_test(each))
+    return next((each for each in in_atomic if _may_have_outbox(each.alias)), None)
 
 
 def _with_transactions(using: str | None) -> list[Any]:
@@ -118,16 +118,16 @@ def _with_transactions(using: str | None) -> list[Any]:
     used = connections.all(initialized_only=True)
     in_transaction = [each for each in used if using in (None, each.alias) and _in_transaction(each)]
     # Django's TestCase opens a transaction on each database. Transactions of the tested code come first.
-    return sorted(in_transaction, key=lambda each: (_is_a_tests(each), each.alias != DEFAULT_DB_ALIAS))
+    return sorted(in_transaction, key=lambda each: (_belongs_to_test(each), each.alias != DEFAULT_DB_ALIAS))
 
 
 def _may_write(connection: Any) -> bool:
-    """The default database is not asked, which saves most publishes a query. If it is read-only, they raise."""
-    return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_one(connection.alias))
+    """Returns whether a connection can write. The default one is not asked, to save a query: its publish would
+    raise."""
+    return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_outbox(connection.alias))
 
 
 def open_transactions() -> int:
-    """How many ``atomic()`` are open on this thread."""
     return sum(len(each.atomic_blocks) for each in connections.all(initialized_only=True))
 
 
@@ -136,7 +136,7 @@ def _in_transaction(connection: Any) -> bool:
     return connection.in_atomic_block or (connection.connection is not None and not connection.autocommit)
 
 
-def _is_a_tests(connection: Any) -> bool:
+def _belongs_to_test(connection: Any) -> bool:
     blocks = connection.atomic_blocks
     return bool(blocks) and blocks[-1]._from_testcase
 
@@ -153,7 +153,7 @@ def _write(alias: str, queue: str, messages: Sequence[Message], delay: float) ->
 
 @contextmanager
 def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
-    """The one that is open on this database. Raises OutboxError if it cannot have an event of this queue."""
+    """Yields the open transaction of this database. Raises OutboxError if the queue's events cannot join it."""
     connection = connections[alias]
     if connection.vendor not in VENDORS:
         raise OutboxError(
@@ -175,7 +175,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
                 _publish_leftovers(alias, place)
             yield Transaction(place, dialect, execute, partial(database_broker.transactions_for, alias, place))
     except DatabaseError as error:
-        if not _may_have_one(alias):
+        if not _may_have_outbox(alias):
             raise OutboxError(
                 f"the event for queue {queue!r} cannot be part of the transaction on {alias!r}: the routers allow "
                 "that database no outbox; publish it with outbox=False, or after the transaction"
@@ -190,8 +190,8 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
 
 @cache  # once for each database
 def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
-    """The outbox of the broker's database may have events from an earlier broker or an earlier version. New events
-    bypass the outbox, so these are published first. If that takes too long, it goes on in the background."""
+    """Publishes events that an earlier broker or version has left in the outbox of the broker's database. They go
+    first, because new events bypass the outbox. If that takes too long, it continues in the background."""
     its = transactions()
     if its is None or not its.is_at(place):
         return
@@ -211,7 +211,7 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
 
 
 def _in_outbox(alias: str, queue: str) -> None:
-    """Has a background thread publish what was written there, after the commit."""
+    """Arranges that a background thread publishes this queue's outbox rows after the commit."""
     _written.places.add((alias, queue))
     connection = connections[alias]
     if connection.in_atomic_block:  # outside atomic(), Django has no callback for the commit
@@ -239,8 +239,7 @@ _written = _Written()
 
 
 def _all_published(queue: str) -> bool:
-    """Waits until all that was committed for the queue before is published. False if that takes longer than a
-    publish may."""
+    """Waits until the queue's committed events have left the outbox. Returns False after the publish timeout."""
     # Our callback of a commit may not have run: another one may publish before it, or fail, so that it never runs.
     for place in [each for each in _written.places if each[1] == queue]:
         if current().test_relay is None and not _in_transaction(connections[place[0]]):
@@ -273,12 +272,11 @@ _one_at_a_time = threading.RLock()
 def on_this_connection(alias: str) -> Database:
     """The outbox on the connection of the calling thread. It must be connected, and stays so."""
     connection = connections[alias]
-    return Database(alias, connection.connection, _drivers(connection), lambda: None)
+    return Database(alias, connection.connection, _driver_dialect(connection), lambda: None)
 
 
 def opened(alias: str) -> Database:
-    """The outbox on a new connection. Raises OutboxError, and MissingTables also if the database's file is
-    missing."""
+    """Opens the outbox on a new connection. Raises OutboxError; MissingTables also if the SQLite file is missing."""
     connection: Any = connections[alias]
     if is_missing(alias):
         file = connection.settings_dict["NAME"]
@@ -295,7 +293,7 @@ def opened(alias: str) -> Database:
         restore()
         connection.close()
 
-    return Database(alias, connection.connection, _drivers(connection), close)
+    return Database(alias, connection.connection, _driver_dialect(connection), close)
 
 
 def is_missing(alias: str) -> bool:
@@ -306,6 +304,6 @@ def is_missing(alias: str) -> bool:
     return in_a_file and not Path(file).exists()
 
 
-def _drivers(connection: Any) -> Dialect:
-    """How to talk to the driver below Django's connection."""
+def _driver_dialect(connection: Any) -> Dialect:
+    """Returns the dialect of the driver underneath Django's connection."""
     return Dialect(connection.vendor, "?" if connection.vendor == "sqlite" else "%s", connection.Database.Error)

@@ -27,7 +27,7 @@ def visible_to(setting: str) -> Callable[[View], View]:
 
 
 def _login_url() -> str:
-    """That of the admin, if the project has no other."""
+    """Returns the project's login URL, or the admin's if the project has none."""
     if not settings.is_overridden("LOGIN_URL"):
         try:
             resolve(settings.LOGIN_URL)
@@ -38,6 +38,6 @@ def _login_url() -> str:
 
 
 def allowed(setting: str, default: bool, *arguments: Any) -> bool:
-    """What the function says that this setting names. Without the setting: ``default``."""
+    """Calls the permission function that this setting names. Returns ``default`` if the setting is missing."""
     path = getattr(settings, setting, None)
     return bool(import_string(path)(*arguments)) if path else default

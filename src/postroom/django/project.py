@@ -25,7 +25,7 @@ VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 
 def postroom_programs() -> "Programs":
-    """For ``postroom deploy``."""
+    """Tells ``postroom deploy`` how this project's programs are started."""
     from .deployment import programs
 
     return programs()

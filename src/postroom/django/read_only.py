@@ -16,7 +16,7 @@ SELECT NOT EXISTS (
 
 
 def is_read_only(connection: Any, has_tables: bool) -> bool:
-    """Asks the database behind this connection of Django's. If the routers allow it no tables (``has_tables`` is
+    """Returns whether this Django connection is read-only. If the routers allow it no tables (``has_tables`` is
     false), a PostgreSQL role that may write no table counts too. Raises what Django raises for a query."""
     if connection.vendor not in _READ_ONLY:
         return False

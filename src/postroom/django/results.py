@@ -1,5 +1,4 @@
-"""The table ``results`` in a database of the project's: for ``Run.once``, and for all that flows remember if the
-broker is RabbitMQ."""
+"""The table ``results`` in the project's database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
 
 from collections.abc import Sequence
 from functools import cache
@@ -15,13 +14,13 @@ TABLE = "postroom_results"
 
 
 class DjangoResults:
-    """See ``brokers.base.ResultsTable``. In a transaction, all is part of that, and raises what Django raises."""
+    """Implements ``brokers.base.ResultsTable``. Statements join an open transaction, and then raise Django's
+    errors."""
 
     def __init__(self, using: str | None) -> None:
         self._alias = using or DEFAULT_DB_ALIAS
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        """As ``brokers.base.ResultsTable``."""
         database = connections[self._alias]
         try:
             with database.cursor() as cursor:

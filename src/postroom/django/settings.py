@@ -27,8 +27,8 @@ def take_settings(database: ApplicationDatabase | None = None) -> None:
 
 
 def _live(given: Mapping[str, object]) -> dict[str, object]:
-    """What follows from Django's own settings where there are live events. While developing, browsers connect to the
-    live server itself, which ``postroom run`` starts; otherwise the web server passes them on."""
+    """Returns the defaults for live events, from Django's settings. With DEBUG, browsers connect to the live server
+    itself, which ``postroom run`` starts; otherwise the web server proxies them."""
     if given.get("LIVE_AUDIENCES") is None:
         return {}
     url = given.get("LIVE_URL") or (":8001/live/" if settings.DEBUG else "/live/")
@@ -36,8 +36,7 @@ def _live(given: Mapping[str, object]) -> dict[str, object]:
 
 
 def _base_dir() -> str:
-    """BASE_DIR. If it is missing, the value that ``startproject`` gives it: the folder above the settings
-    module's."""
+    """Returns BASE_DIR, or by default the parent of the settings module's folder, as ``startproject`` sets it."""
     base = getattr(settings, "BASE_DIR", None)
     if base is not None:
         return str(Path(base))

@@ -42,8 +42,12 @@ _tested = False
 
 
 def in_a_test() -> bool:
-    """Returns whether Django's runner or pytest-django has called ``setup_test_environment``. It stays true after the
-    tests have ended, because threads may still be publishing what they have committed."""
+    """Like ``in_test_environment``, but stays true afterwards, because a test's threads may still be publishing."""
     global _tested
-    _tested = _tested or hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    _tested = _tested or in_test_environment()
     return _tested
+
+
+def in_test_environment() -> bool:
+    """Returns whether this process is between Django's ``setup_test_environment`` and its teardown."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

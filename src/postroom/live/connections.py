@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from .token import Claims
-from .window import Event
+from .window import StreamEvent
 
-MOST_UNSENT: Final = 1_048_576
-"""Bytes that wait for a client. A slower one is disconnected; it comes back, and resumes. An event to many clients is
-in memory only once."""
+MAX_UNSENT_BYTES: Final = 1_048_576
+"""Bytes that may be buffered for a client. A slower client is disconnected, reconnects and resumes. An event for many
+clients is in memory only once."""
 
 
 class Kind(enum.IntEnum):
@@ -31,8 +31,8 @@ class Kind(enum.IntEnum):
 
 
 class Client:
-    """One connection. ``closed`` gets the reason when this server ends it; a poll's is done by the next event.
-    ``listens``: it has got what it had missed, and now gets each event."""
+    """One connection. ``closed`` resolves to the reason when this server ends it, or for a poll at the next event.
+    ``listens``: the client has caught up, and now gets each new event."""
 
     __slots__ = ("claims", "closed", "kind", "listens", "transport")
 
@@ -72,7 +72,6 @@ class Clients:
             self._by_audience.setdefault(audience, set()).add(client)
 
     def remove(self, client: Client) -> None:
-        """Removes a connection that has ended."""
         audiences = client.claims.audiences if client.listens else ()
         for index, names in ((self.by_user, (client.claims.user,)), (self._by_audience, audiences)):
             for name in names:
@@ -81,10 +80,9 @@ class Clients:
                     del index[name]
 
     def all(self) -> list[Client]:
-        """Every client, in no order."""
         return [client for clients in self.by_user.values() for client in clients]
 
-    def send(self, events: Iterable[Event]) -> None:
+    def send(self, events: Iterable[StreamEvent]) -> None:
         """Sends the events, in order, to every client that listens to one of their audiences. Each client gets all of
         them in one system call, because that costs ten times as much as everything else."""
         unsent: defaultdict[Client, list[bytes]] = defaultdict(list)
@@ -107,8 +105,8 @@ class Clients:
             self._write(client, pieces)
 
     async def keep_alive(self, every: float, position: Callable[[], str]) -> None:
-        """Sends the current position to all clients again and again: a quiet one could not resume otherwise, and
-        proxies close connections that are silent. Disconnects those whose token has expired."""
+        """Sends the current position to all clients periodically: idle clients could not resume otherwise, and
+        proxies close silent connections. Disconnects clients whose token has expired."""
         while True:
             everybody = self.all()
             pause = every / (len(everybody) // SLICE + 1)
@@ -127,13 +125,13 @@ class Clients:
         if client.closed.done():
             return
         transport.writelines(pieces)
-        if transport.get_write_buffer_size() > MOST_UNSENT:
+        if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             client.close(SLOW)
             self.drop(transport)
 
     def drop(self, transport: asyncio.WriteTransport) -> None:
-        """Disconnects a client that is too slow. A polite end would wait like everything else, and without
-        ``SO_LINGER`` the system would keep for minutes what was not sent."""
+        """Resets the connection of a client that is too slow. An orderly close would wait behind the unsent data, and
+        without ``SO_LINGER`` the kernel would keep that data for minutes."""
         self.dropped += 1
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         transport.abort()
@@ -147,13 +145,12 @@ SLOW: Final = "too much waits to be sent"
 
 
 def message(position: str, name: str = "", data: bytes = b"") -> bytes:
-    """What a client gets, as JSON: a position, and what comes with it."""
+    """Returns the JSON for a client: a position, and optionally ``data`` under the key ``name``."""
     return b'{"id":"%s"%s}' % (position.encode(), b',"%s":%s' % (name.encode(), data) if name else b"")
 
 
 def encode(kind: Kind, position: str, name: str = "", data: bytes = b"") -> bytes:
-    """The same as it travels on such a connection. ``name``: ``event``, or one of the server's own words:
-    ``reload``."""
+    """Frames a message for this kind of connection. ``name`` is ``event``, or the control message ``reload``."""
     if kind is Kind.SOCKET:
         return frame(message(position, name, data))
     # A message without data changes what EventSource sends as Last-Event-ID, and nothing else.

@@ -1,4 +1,4 @@
-"""Events that browsers publish: what is checked before they get into a queue."""
+"""Validates and publishes the events that browsers send."""
 
 import logging
 import re
@@ -18,12 +18,12 @@ log = logging.getLogger("postroom.live")
 PUBLISHER: Final = "live-user"
 """The header with the user whose browser published the event. Browsers cannot set headers."""
 
-MOST_BYTES: Final = 65_536
-"""Of an event with its queue's name and its id."""
+MAX_BYTES: Final = 65_536
+"""The maximum size of an event, including its queue's name and its id."""
 EVENTS_EACH_SECOND: Final = 10
-"""Of a user, in the long run."""
+"""The sustained rate limit of each user."""
 EVENTS_AT_ONCE: Final = 50
-"""Of a user who has published none for a while."""
+"""The burst limit of each user."""
 
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,36}")
 

@@ -60,7 +60,7 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
 
 
 def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:
-    """Raises nothing if the broker is away: the worker has finished, and must not run again because of this."""
+    """Sends outcomes without the outbox. Only logs a BrokerError: the worker has finished, and must not run again."""
     try:
         _send(events, state, reason, outbox=False)
     except BrokerError as error:

@@ -22,7 +22,7 @@ WAIT: Final = 1.0
 """Seconds that a page waits for the broker at most."""
 
 UNKNOWN: Final = "unknown"
-"""While the broker does not answer. The page is told to reload when it does again."""
+"""The position while the broker is unavailable. The page is told to reload when the broker is back."""
 
 _latest = ("", 0.0)
 _refreshing = False

@@ -3,12 +3,12 @@
 import time
 from typing import Final
 
-MOST_USERS: Final = 100_000
+MAX_USERS: Final = 100_000
 
 
 class RateLimit:
-    """Each user may do something ``burst`` times at once, and ``each_second`` times a second in the long run. Refused
-    attempts count too, up to ``fine`` of them."""
+    """A token bucket for each user, which holds ``burst`` tokens and gains ``each_second`` a second. Refused attempts
+    cost a token too, down to a debt of ``fine``."""
 
     def __init__(self, burst: int, each_second: float, fine: float = 0.0) -> None:
         self.burst = burst
@@ -17,21 +17,21 @@ class RateLimit:
         self._left: dict[str, tuple[float, float]] = {}  # by user: what is left, and when that was so
 
     def left(self, user: str) -> float:
-        """How many times this user may do it now."""
+        """Returns how many tokens this user has now."""
         left, before = self._left.get(user, (float(self.burst), 0.0))
         return min(float(self.burst), left + (time.monotonic() - before) * self.each_second)
 
     def take(self, user: str) -> bool:
-        """Counts one more time. Returns False if that is too often."""
+        """Takes a token. Returns False if the user has none."""
         left = self.left(user) - 1
         self._set(user, left)
         return left >= 0
 
     def punish(self, user: str) -> None:
-        """Refuses this user for a while."""
+        """Gives this user the maximum debt."""
         self._set(user, -self._fine)
 
     def _set(self, user: str, left: float) -> None:
         self._left[user] = max(-self._fine, left), time.monotonic()
-        if len(self._left) > MOST_USERS:
+        if len(self._left) > MAX_USERS:
             self._left.clear()

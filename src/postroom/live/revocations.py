@@ -18,14 +18,14 @@ from .token import LIFETIME, Claims
 log = logging.getLogger("postroom.live")
 
 READ_WITHIN: Final = 60.0
-"""Seconds to read those of the last hour."""
+"""Seconds allowed for reading the revocations of the last hour."""
 
 Revoked = str | tuple[str, str]
 """Whose tokens are void: those of a user, or of one session of a user."""
 
 
 class Revocations:
-    """``newest``: returns the newest entry of a stream. ``changed``: called when more tokens are void."""
+    """Tracks revoked tokens. ``newest`` returns a stream's newest entry. ``changed`` is called after a revocation."""
 
     def __init__(
         self, broker: Broker, newest: Callable[[str], Awaitable[Entry]], changed: Callable[[], None]
@@ -38,14 +38,14 @@ class Revocations:
         self._renewed_before = 0.0  # all tokens issued until then must be renewed
 
     def void(self, claims: Claims) -> str:
-        """Why this token is not valid any more; empty if it is."""
+        """Returns why this token is no longer valid; empty if it is valid."""
         for revoked in (claims.user, (claims.user, claims.session)):
             if claims.issued <= self._revoked.get(revoked, 0.0):
                 return TOKEN_REVOKED
         return TOKEN_EXPIRED if claims.issued <= self._renewed_before else ""
 
     async def read(self) -> StreamReader:
-        """Reads those of the last hour, because older tokens have expired. Returns the reader for those to come."""
+        """Reads the last hour's revocations (older tokens have expired), and returns a reader for new ones."""
         newest = await self._newest(REVOKED)
         reader = await asyncio.to_thread(self._broker.reader, REVOKED, None, LIFETIME)
         offset = newest.offset if newest.message.published < time.time() - LIFETIME + 60 else -1
@@ -61,7 +61,7 @@ class Revocations:
         return reader
 
     async def follow(self, reader: StreamReader) -> None:
-        """Reads what comes, until cancelled."""
+        """Reads new revocations until cancelled."""
         while True:
             try:
                 self._add(await reader.read())

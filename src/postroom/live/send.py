@@ -19,8 +19,8 @@ TO: Final = "postroom-to"
 LATEST: Final = "postroom-latest"
 """The header for ``key``: a client that was away gets only the latest event of each key."""
 
-LARGEST_EVENT: Final = 65_536
-LONGEST_AUDIENCE: Final = 128
+MAX_EVENT_BYTES: Final = 65_536
+MAX_AUDIENCE_LENGTH: Final = 128
 
 
 def send_event(
@@ -75,13 +75,13 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
 
 
 def revoke_session(user: object, session: str) -> None:
-    """As ``revoke``, for the tokens that were issued for this session."""
+    """Revokes, as ``revoke`` does, only the tokens that were issued for this session."""
     body = _codec(list).encode(REVOKED, [str(user), session])
     send(REVOKED, [Message(new_id(), body, {}, time.time())], 0, True, None, None)
 
 
 def message_of(event: Any, to: str | Iterable[str], key: str | None = None, event_id: str | None = None) -> Message:
-    """The entry for the stream. Raises as ``send_event`` for what cannot be one."""
+    """Builds the stream's entry for an event. Raises the same exceptions for wrong arguments as ``send_event``."""
     audiences = [to] if isinstance(to, str) else list(dict.fromkeys(to))
     check_audiences(audiences)
     headers: Headers = {TO: " ".join(audiences)}
@@ -95,22 +95,22 @@ def message_of(event: Any, to: str | Iterable[str], key: str | None = None, even
     if event_id is not None:
         check_id(EVENTS, event_id)
     body = _codec(type(event)).encode(EVENTS, event)  # type: ignore[arg-type]  # every class is hashable
-    if len(body) > LARGEST_EVENT:
+    if len(body) > MAX_EVENT_BYTES:
         raise WrongPayload(
-            f"a live event of {len(body):,} bytes as JSON; {LARGEST_EVENT:,} is the limit: send an id, and let the"
+            f"a live event of {len(body):,} bytes as JSON; {MAX_EVENT_BYTES:,} is the limit: send an id, and let the"
             " page fetch the rest"
         )
     return Message(event_id or new_id(), body, headers, time.time())
 
 
 def check_audiences(audiences: Sequence[str]) -> None:
-    """Raises PostroomError for what cannot name an audience, and where there is none."""
+    """Raises PostroomError if there is no audience, or if a name is invalid."""
     if not audiences:
         raise PostroomError('a live event needs an audience: to=["channel:3"]')
     for audience in audiences:
-        if not 0 < len(audience) <= LONGEST_AUDIENCE or not audience.isprintable() or " " in audience:
+        if not 0 < len(audience) <= MAX_AUDIENCE_LENGTH or not audience.isprintable() or " " in audience:
             raise PostroomError(
-                f"{audience[:140]!r} cannot name an audience: write 1 to {LONGEST_AUDIENCE} printable characters"
+                f"{audience[:140]!r} cannot name an audience: write 1 to {MAX_AUDIENCE_LENGTH} printable characters"
                 ' without spaces, such as "channel:3"'
             )
 

@@ -31,33 +31,33 @@ from .rate_limit import RateLimit
 from .revocations import Revocations
 from .send import EVENTS
 from .token import COOKIE, BadToken, Claims, check
-from .window import REPEATS_WITHIN, Ahead, Event, Window
+from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
 
 log = logging.getLogger("postroom.live")
 
 KEEP_ALIVE: Final = 25.0  # seconds; proxies close what is silent for 60
 READ_BACK: Final = 20_000  # entries that clients can resume from right after a start
 FILLED_WITHIN: Final = 60.0  # seconds; it takes 1 to 3
-LONGEST_PAUSE: Final = 4.0  # seconds between attempts to reach the broker
+MAX_BACKOFF: Final = 4.0  # seconds between attempts to reach the broker
 SENT_TOGETHER: Final = 50  # events
 AHEAD: Final = 5.0  # seconds that a client waits for this server to catch up with another one
-DEAF: Final = 10.0  # seconds without the broker, after which clients should try another server
+BROKER_TIMEOUT: Final = 10.0  # seconds without the broker, after which clients should try another server
 STARTS: Final = 5.0  # seconds; then clients can connect, but must wait for the broker
-MOST_PER_USER: Final = 50  # connections
+MAX_PER_USER: Final = 50  # connections
 CONNECTIONS_EACH_SECOND: Final = 2  # connections or polls of a user, in the long run
 CONNECTIONS_AT_ONCE: Final = 60  # the same, of a user who has made none for a while
 FINE: Final = 120.0  # connections that a user may not make after a flood of pings: a minute
 SLOWEST_READ: Final = 20.0  # seconds for a piece of what was missed
 TOGETHER: Final = 0.05  # seconds that a poll's answer waits for further events
 REFUSED_AFTER: Final = 1.0  # seconds: whoever floods the server with bad requests waits for each
-MOST_HURRIED: Final = 20  # pings of a connection within a second after another: a flood would stop this server
-MOST_IN_SYSTEM: Final = 131_072  # bytes sent to a client that has not read them; Linux doubles it
-COME_AGAIN: Final = b"retry: 2000\n\n"
-"""For an ``EventSource`` whose stream ends: after 2 seconds. If the status is not 200, it never comes again."""
-MOST_RECEIVED: Final = 4096  # bytes of a message from a client that may not publish
+MAX_RAPID_PINGS: Final = 20  # pings of a connection within a second after another: a flood would stop this server
+SEND_BUFFER: Final = 131_072  # bytes sent to a client that has not read them; Linux doubles it
+RECONNECT: Final = b"retry: 2000\n\n"
+"""Tells an ``EventSource`` to reconnect 2 seconds after its stream ends. It never does if the status is not 200."""
+MAX_RECEIVED: Final = 4096  # bytes of a message from a client that may not publish
 
 STATUSES: Final = {TOKEN_EXPIRED: 401, TOKEN_REVOKED: 410}
-"""What a client hears with the reason; 503 with all others. With 401 and 410 it needs a new token."""
+"""The status for each reason to disconnect; 503 for all others. After 401 and 410 a client needs a new token."""
 
 
 class LiveServer:
@@ -77,11 +77,11 @@ class LiveServer:
         self._publishing = RateLimit(from_browsers.EVENTS_AT_ONCE, from_browsers.EVENTS_EACH_SECOND)
 
     async def run(self, host: str, port: int, ready: Callable[[], None] = lambda: None) -> None:
-        """Serves at this address until cancelled; calls ``ready`` once clients can connect. Raises BrokerError for
-        what will not mend itself, and OSError where the port cannot be used."""
+        """Serves at this address until cancelled; calls ``ready`` once clients can connect. Raises BrokerError for a
+        permanent error, and OSError if the port cannot be used."""
         filling = asyncio.gather(self._fill(), self._revocations.read())
         # Without an application and its router a request costs a fifth less.
-        server = web.Server(self._serve, access_log=None, handler_cancellation=True, read_bufsize=MOST_RECEIVED)
+        server = web.Server(self._serve, access_log=None, handler_cancellation=True, read_bufsize=MAX_RECEIVED)
         runner = web.ServerRunner(server, shutdown_timeout=2.0)
         await runner.setup()
         try:
@@ -128,8 +128,7 @@ class LiveServer:
             return
 
     async def _newest(self, stream: str) -> Entry:
-        """The newest entry of a stream, as soon as the broker answers. At the start it raises BrokerError for what
-        will not mend itself."""
+        """Returns a stream's newest entry, retrying until the broker answers. At startup, raises permanent errors."""
         for failures in itertools.count(1):
             try:
                 return await asyncio.to_thread(self._broker.newest, stream)
@@ -137,7 +136,7 @@ class LiveServer:
                 if error.permanent and self._reader is None:
                     raise
                 log.warning("%s; trying again until it succeeds", error)
-                await asyncio.sleep(backoff(failures, 0.5, random.random(), LONGEST_PAUSE))
+                await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
         raise AssertionError
 
     async def _follow(self) -> None:
@@ -168,18 +167,18 @@ class LiveServer:
                 client.close(reason)
 
     @property
-    def _deaf(self) -> bool:
-        """The broker has been away since the start, or for so long that another server may know more."""
+    def _broker_lost(self) -> bool:
+        """Whether the broker has never answered, or has been unavailable for so long that clients should move on."""
         if not self._filled or self._reader is None:
             return True
         lost = self._reader.lost_since
-        return lost is not None and time.monotonic() - lost > DEAF
+        return lost is not None and time.monotonic() - lost > BROKER_TIMEOUT
 
     async def _watch(self) -> None:
-        """Sends clients away while this server hears nothing."""
+        """Disconnects all clients while the broker is unavailable."""
         while True:
             await asyncio.sleep(1.0)
-            if self._deaf:
+            if self._broker_lost:
                 for client in self._clients.all():
                     client.close("this server has lost the broker")
 
@@ -203,7 +202,7 @@ class LiveServer:
             headers = self._headers(request)
             claims = self._claims(request)
             position = request.headers.get("Last-Event-ID") or request.query.get("since", "")
-            if self._deaf and not streams:
+            if self._broker_lost and not streams:
                 raise Refused(503, "this server has lost the broker")
             if posted:
                 await self._publish(claims, await _body(request))
@@ -218,12 +217,12 @@ class LiveServer:
             if refused.status != 503:
                 await asyncio.sleep(REFUSED_AFTER)
             if upgrade and refused.status != 429:  # who asks too often gets the cheapest answer
-                response = web.WebSocketResponse(compress=False, max_msg_size=MOST_RECEIVED, timeout=0.0)
+                response = web.WebSocketResponse(compress=False, max_msg_size=MAX_RECEIVED, timeout=0.0)
                 await response.prepare(request)
                 await response.close(code=4000 + refused.status, message=str(refused).encode())
                 return response
             if streams and refused.status == 429:
-                return web.Response(body=COME_AGAIN, content_type="text/event-stream", headers=headers)
+                return web.Response(body=RECONNECT, content_type="text/event-stream", headers=headers)
             said = {"status": refused.status, "error": str(refused)}
             answer = web.json_response(said, status=refused.status, headers={**headers, "Retry-After": "2"})
             if upgrade:
@@ -236,11 +235,11 @@ class LiveServer:
             "position": self._window.position,
             "too_slow": self._clients.dropped,
         }
-        return web.json_response(figures, status=503 if self._deaf else 200)
+        return web.json_response(figures, status=503 if self._broker_lost else 200)
 
     def _headers(self, request: web.BaseRequest) -> dict[str, str]:
-        """For pages of other ports and hosts. Raises Refused where the page's origin is not allowed: browsers send
-        the cookie with requests from any page."""
+        """Returns the response headers, including CORS. Raises Refused if the page's origin is not allowed: browsers
+        send the cookie with requests from any page."""
         common = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "Vary": "Origin"}
         origin = request.headers.get("Origin")
         if origin is None:
@@ -251,7 +250,7 @@ class LiveServer:
         return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
 
     def _claims(self, request: web.BaseRequest) -> Claims:
-        """Raises Refused."""
+        """Returns the claims of the request's token. Raises Refused."""
         kind, _, bearer = request.headers.get("Authorization", "").partition(" ")
         token = bearer if kind == "Bearer" else request.cookies.get(COOKIE, "")  # else it is for a proxy
         try:
@@ -263,11 +262,11 @@ class LiveServer:
         return claims
 
     def _may_connect(self, claims: Claims) -> None:
-        """Raises Refused."""
+        """Raises Refused if the user has too many connections, or connects too often."""
         if not claims.user:  # nobody in particular: the proxy in front limits by address
             return
-        if len(self._clients.by_user.get(claims.user, ())) >= MOST_PER_USER:
-            raise Refused(429, f"a user may have {MOST_PER_USER} connections")
+        if len(self._clients.by_user.get(claims.user, ())) >= MAX_PER_USER:
+            raise Refused(429, f"a user may have {MAX_PER_USER} connections")
         if not self._connecting.take(claims.user):
             raise Refused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
 
@@ -279,9 +278,9 @@ class LiveServer:
             )
         await from_browsers.publish(claims, data)
 
-    async def _missed(self, position: str, audiences: Sequence[str]) -> list[Event] | None:
-        """What came next after ``position``; None where this server does not know. Nothing else runs between the look
-        into the window and the return, so a client that is added when nothing was missed gets everything."""
+    async def _missed(self, position: str, audiences: Sequence[str]) -> list[StreamEvent] | None:
+        """Returns the next events after ``position``; None if this server cannot resume from there. Nothing is
+        awaited after reading the window, so a client that starts to listen after an empty result misses no event."""
         until = time.monotonic() + AHEAD
         while position:
             try:
@@ -293,7 +292,7 @@ class LiveServer:
         return []
 
     async def _socket(self, request: web.BaseRequest, claims: Claims, position: str) -> web.WebSocketResponse:
-        most = from_browsers.MOST_BYTES + 1 if claims.queues else MOST_RECEIVED  # aiohttp refuses the size itself
+        most = from_browsers.MAX_BYTES + 1 if claims.queues else MAX_RECEIVED  # aiohttp refuses the size itself
         response = web.WebSocketResponse(compress=False, autoping=False, max_msg_size=most, timeout=2.0)
         await response.prepare(request)
         async with self._connected(Kind.SOCKET, request, claims) as client:
@@ -315,7 +314,7 @@ class LiveServer:
         """Publishes what the client sends, one event after the other, and answers each. Returns when the client has
         closed the connection, or sent what it should not. True if it floods us: pings are answered at once, so many
         of them would keep everybody else waiting."""
-        last, hurried = 0.0, 0
+        last, rapid = 0.0, 0
         async for received in response:
             if received.type is WSMsgType.TEXT and client.claims.queues:
                 client.transport.write(frame(msgspec.json.encode(await self._answer(client.claims, received.data))))
@@ -324,16 +323,16 @@ class LiveServer:
                 await response.close(code=WSCloseCode.UNSUPPORTED_DATA, message=b"this connection only sends")
                 continue
             now = time.monotonic()
-            hurried += now - last < 1.0
+            rapid += now - last < 1.0
             last = now
-            if hurried > MOST_HURRIED:
+            if rapid > MAX_RAPID_PINGS:
                 return True
             if received.type is WSMsgType.PING:
                 await response.pong(received.data)
         return False
 
     async def _answer(self, claims: Claims, data: str) -> dict[str, object]:
-        """As a POST is answered."""
+        """Publishes an event from a WebSocket, and returns the JSON that a POST would get."""
         try:
             await self._publish(claims, data)
         except Refused as refused:
@@ -347,11 +346,11 @@ class LiveServer:
     ) -> web.StreamResponse:
         response = web.StreamResponse(headers={**headers, "Content-Type": "text/event-stream"})
         await response.prepare(request)
-        await response.write(COME_AGAIN)
+        await response.write(RECONNECT)
         until = time.monotonic() + KEEP_ALIVE  # then another server may know more
-        while self._deaf and time.monotonic() < until:
+        while self._broker_lost and time.monotonic() < until:
             await asyncio.sleep(0.2)
-        if self._deaf or self._revocations.void(claims):  # the next request is told so
+        if self._broker_lost or self._revocations.void(claims):  # the next request is told so
             return response
         kind = Kind.STREAM if request.version >= (1, 1) else Kind.PLAIN_STREAM
         async with self._connected(kind, request, claims) as client:
@@ -362,8 +361,8 @@ class LiveServer:
     async def _poll(
         self, request: web.BaseRequest, claims: Claims, position: str, headers: dict[str, str]
     ) -> web.StreamResponse:
-        """Answers at once where there is something to say, or else with the next event. The more a user polls, the
-        slower it becomes: so where events never end, nobody polls too often and is refused."""
+        """Answers a long poll at once if events were missed, or else with the next event. Frequent polls are slowed
+        down, so that a busy audience never drives its users over the rate limit."""
         await asyncio.sleep(1 - self._connecting.left(claims.user) / CONNECTIONS_AT_ONCE)
         async with self._connected(Kind.POLL, request, claims) as client:
             missed = await self._missed(position, claims.audiences)
@@ -411,8 +410,7 @@ class LiveServer:
         self._clients.listen(client)
 
     async def _sent(self, transport: asyncio.WriteTransport) -> None:
-        """Returns when the system has taken all that was written. A client that is too slow is disconnected, which
-        cancels this task."""
+        """Waits until the write buffer is empty. Disconnects a client that is too slow, which cancels this task."""
         await asyncio.sleep(0)  # uvloop writes after this turn of the loop
         until = time.monotonic() + SLOWEST_READ
         while transport.get_write_buffer_size():
@@ -422,7 +420,6 @@ class LiveServer:
 
 
 def _host(url: str) -> str | None:
-    """The host's name; None where there is none."""
     try:
         return urlsplit(url).hostname
     except ValueError:
@@ -430,8 +427,8 @@ def _host(url: str) -> str | None:
 
 
 async def _read_window(reader: StreamReader, start: int, newest: int) -> Window:
-    """What comes first is only looked through for ids, as by every other server, so that all of them drop the same
-    repeats."""
+    """Reads the stream from ``start`` to ``newest`` into a window. Of the oldest entries only the ids are kept, so
+    that all servers drop the same duplicates."""
     window = Window()
     entries = await reader.read()
     whole = entries[0].offset > start or start == 0  # there is nothing before it
@@ -447,14 +444,14 @@ async def _read_window(reader: StreamReader, start: int, newest: int) -> Window:
 
 
 async def _body(request: web.BaseRequest) -> bytes:
-    """What was posted. Raises Refused."""
+    """Reads the body of a POST. Raises Refused if it is too large or too slow."""
     body = bytearray()
     try:
         async with asyncio.timeout(SLOWEST_READ):
             async for piece in request.content.iter_any():
                 body += piece
-                if len(body) > from_browsers.MOST_BYTES:
-                    raise Refused(413, f"an event may have {from_browsers.MOST_BYTES:,} bytes")
+                if len(body) > from_browsers.MAX_BYTES:
+                    raise Refused(413, f"an event may have {from_browsers.MAX_BYTES:,} bytes")
     except TimeoutError:
         raise Refused(408, "the event did not arrive in time") from None
     return bytes(body)
@@ -466,8 +463,8 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     listening = []
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE):
         listening.append(socket.create_server(address[:2], family=family, backlog=4096))
-        listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MOST_RECEIVED)
-        listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MOST_IN_SYSTEM)
+        listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MAX_RECEIVED)
+        listening[-1].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
     return listening
 
 

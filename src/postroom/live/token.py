@@ -23,14 +23,14 @@ from .send import check_audiences
 COOKIE: Final = "postroom_live"
 LIFETIME: Final = 3600.0
 """Seconds. Then the connection is closed, and the page fetches a new token."""
-LONGEST: Final = 3900
-MOST_JSON: Final = 65_536
+MAX_TOKEN_LENGTH: Final = 3900
+MAX_JSON: Final = 65_536
 
 
 class Claims(Struct, frozen=True):
     """What a token says. ``user`` is empty for somebody who is not logged in. Times are in seconds since the epoch.
-    ``queues``: where the user's browser may publish. ``session``: what ends with this login, if the application can
-    say that."""
+    ``queues``: where the user's browser may publish. ``session``: identifies the login, if the application provides
+    that."""
 
     user: str
     audiences: tuple[str, ...]
@@ -41,11 +41,11 @@ class Claims(Struct, frozen=True):
 
 
 class BadToken(Exception):
-    """It is missing, forged, damaged or expired: the message says which."""
+    """A token is missing, forged, damaged or expired: the message says which."""
 
 
 def own_audience(user: str) -> str:
-    """The audience of one user who may publish: it hears what became of the user's events."""
+    """Returns the private audience on which a user receives the outcomes of the events that they have published."""
     return f"postroom-publisher:{user}"
 
 
@@ -76,7 +76,7 @@ def issue(
     claims = Claims(str(user), names, now, now + lifetime, queues, session)
     payload = _text(zlib.compress(msgspec.json.encode(claims), 9))
     token = f"{payload}.{_text(_signature(secret, payload))}"
-    if len(token) > LONGEST:
+    if len(token) > MAX_TOKEN_LENGTH:
         raise PostroomError(
             f"user {user!r} would listen to {len(names)} audiences, which is more than fits a cookie: use larger"
             ' audiences, such as "team:1" for all its channels'
@@ -85,14 +85,14 @@ def issue(
 
 
 def check(secret: str, token: str) -> Claims:
-    """What the token says, if this secret signed it and it has not expired. Raises BadToken."""
+    """Returns a token's claims, if this secret signed it and it has not expired. Raises BadToken."""
     payload, _, signature = token.partition(".")
-    if not signature or len(token) > LONGEST or not token.isascii():
+    if not signature or len(token) > MAX_TOKEN_LENGTH or not token.isascii():
         raise BadToken("there is no token" if not token else "the token is damaged")
     if not hmac.compare_digest(_text(_signature(secret, payload)), signature):
         raise BadToken("the token was not signed with this application's secret")
     try:
-        unpacked = zlib.decompressobj().decompress(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), MOST_JSON)
+        unpacked = zlib.decompressobj().decompress(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)), MAX_JSON)
         claims = msgspec.json.decode(unpacked, type=Claims)
     except (ValueError, zlib.error, msgspec.DecodeError) as error:
         raise BadToken("the token is damaged") from error

@@ -1,4 +1,4 @@
-"""The latest part of the stream, in memory: what a client that was away for a moment has missed."""
+"""The latest part of the stream, in memory, from which clients catch up after a short disconnection."""
 
 import heapq
 import sys
@@ -14,20 +14,20 @@ from msgspec import Struct
 
 from postroom.brokers.base import Entry
 
-from .send import LARGEST_EVENT, LATEST, TO
+from .send import LATEST, MAX_EVENT_BYTES, TO
 
 REPEATS_WITHIN: Final = 20_000
-"""Entries. An outbox may publish an event twice; the second one is dropped if it comes within so many."""
-MOST_BYTES: Final = 128_000_000
+"""An outbox may publish an event twice. The duplicate is dropped if it comes within this many entries."""
+MAX_BYTES: Final = 128_000_000
 OVERHEAD: Final = 600
 """Bytes that an event takes beside its text."""
 EACH_AUDIENCE: Final = 70
-"""Bytes that it takes for each of its audiences."""
+"""Bytes that an event takes for each of its audiences."""
 AT_ONCE: Final = 64_000
-"""Bytes of missed events that a client gets before it must have read them. 200 of them count as so many too."""
+"""Bytes of missed events that are sent to a client in one piece. A piece also ends after about 200 events."""
 
 
-class Event(Struct, frozen=True, eq=False, gc=False):
+class StreamEvent(Struct, frozen=True, eq=False, gc=False):
     """One event for browsers. ``position`` is what a client that has it sends to get what comes after it; ``data`` is
     its JSON on one line."""
 
@@ -39,8 +39,7 @@ class Event(Struct, frozen=True, eq=False, gc=False):
 
 
 def position_of(entry: Entry) -> str:
-    """Its offset and a short hash of its id: another entry may have this offset, if the stream was deleted and made
-    again."""
+    """Returns an entry's offset and a short hash of its id, because a recreated stream reuses offsets."""
     return f"{entry.offset}-{crc32(entry.message.id.encode('utf-8', 'replace')):08x}"
 
 
@@ -51,19 +50,19 @@ class Ahead(Exception):
 class Window:
     """Holds events up to ``most`` bytes. Every server that reads the same stream gives the same answers."""
 
-    def __init__(self, most: int = MOST_BYTES) -> None:
+    def __init__(self, most: int = MAX_BYTES) -> None:
         self.position = ""
-        """Of the latest entry."""
+        """The position of the latest entry."""
         self._most = most
         self._size = 0
         self._latest = -1
         self._positions: dict[int, str] = {}  # by offset, of every entry that can be resumed from
-        self._events: deque[tuple[int, Event | None]] = deque()
-        self._by_audience: dict[str, deque[Event]] = {}
+        self._events: deque[tuple[int, StreamEvent | None]] = deque()
+        self._by_audience: dict[str, deque[StreamEvent]] = {}
         self._ids: OrderedDict[str, None] = OrderedDict()  # the latest ones; a dict has no quick way to its first
 
     def learn(self, entry: Entry) -> bool:
-        """Remembers the entry's id. False if it is a repeat."""
+        """Remembers the entry's id. Returns False for a duplicate."""
         if entry.message.id in self._ids:
             return False
         self._ids[entry.message.id] = None
@@ -71,8 +70,8 @@ class Window:
             self._ids.popitem(last=False)
         return True
 
-    def add(self, entry: Entry) -> Event | None:
-        """Adds the next entry. Returns its event; None where it is a repeat, or none at all."""
+    def add(self, entry: Entry) -> StreamEvent | None:
+        """Adds the next entry, and returns its event. Returns None for a duplicate, or if it is not an event."""
         self.position = position = position_of(entry)
         self._latest = entry.offset
         self._positions[entry.offset] = position
@@ -87,7 +86,7 @@ class Window:
             self._drop_oldest()
         return event
 
-    def since(self, position: str, audiences: Iterable[str]) -> list[Event] | None:
+    def since(self, position: str, audiences: Iterable[str]) -> list[StreamEvent] | None:
         """The next events for these audiences after ``position``, in order; empty if there are none. None if what
         comes after it is not here any more, or never was. Of events with the same key and audiences only the latest
         is among them. They are about ``AT_ONCE`` bytes at most: ask again from the position of the last one. Raises
@@ -105,7 +104,7 @@ class Window:
             events = self._by_audience.get(audience)
             if events and events[-1].offset > offset:
                 later.append(_after(events, offset))
-        chosen: list[Event] = []
+        chosen: list[StreamEvent] = []
         size = 0
         for event in heapq.merge(*later, key=_OFFSET):
             if chosen and chosen[-1] is event:  # it is for several of these audiences
@@ -133,16 +132,15 @@ class Window:
 _OFFSET = attrgetter("offset")
 
 
-def _after(events: deque[Event], offset: int) -> Iterator[Event]:
+def _after(events: deque[StreamEvent], offset: int) -> Iterator[StreamEvent]:
     for number in range(bisect_right(events, offset, key=_OFFSET), len(events)):
         yield events[number]
 
 
-def _event(entry: Entry, position: str) -> Event | None:
-    """None for what is no event: an entry without audiences, or one that another program has published and that is
-    too large or not JSON."""
+def _event(entry: Entry, position: str) -> StreamEvent | None:
+    """Parses an entry. Returns None if it has no audiences, or is too large or not JSON, as from another program."""
     to, key = entry.message.headers.get(TO), entry.message.headers.get(LATEST)
-    if not isinstance(to, str) or not to or len(entry.message.body) > LARGEST_EVENT:
+    if not isinstance(to, str) or not to or len(entry.message.body) > MAX_EVENT_BYTES:
         return None
     data = entry.message.body
     try:
@@ -152,6 +150,6 @@ def _event(entry: Entry, position: str) -> Event | None:
             data = msgspec.json.format(data, indent=-1)
     except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
         return None
-    return Event(
+    return StreamEvent(
         entry.offset, position, tuple(map(sys.intern, to.split())), key if isinstance(key, str) else None, data
     )

@@ -37,16 +37,16 @@ log = logging.getLogger("postroom")
 
 STREAM: Final = "alerts.stream"
 EVERY: Final = 60.0
-"""Seconds between two looks."""
+"""Seconds between two checks."""
 QUIET: Final = 3600.0
 """Seconds without another dead letter in a queue, after which the next one is a new incident."""
 WITHIN: Final = 10.0
-"""Seconds for the mail server and the webhook."""
+"""The timeout for the mail server and the webhook, in seconds."""
 
 
 class Incident(Struct):
-    """``told``: people know of it. ``dead``: how many dead letters the queue had. ``since``: the time of the first
-    look that saw it, or of the latest one that saw more dead letters."""
+    """An open problem. ``told``: an alert was sent. ``dead``: how many dead letters the queue had. ``since``: the
+    time of the first check that saw it, or of the latest one that saw more dead letters."""
 
     told: bool
     dead: int
@@ -65,7 +65,7 @@ NOTHING: Final = Record(0, 0.0, {})
 
 
 async def watch(broker: Broker, queues: Mapping[str, Bounds], url: str) -> None:
-    """Looks at these queues each minute until cancelled, unless another consumer does. ``url``: whom to notify."""
+    """Checks these queues each minute until cancelled, unless another consumer does. Sends alerts to ``url``."""
     while True:
         await asyncio.sleep(EVERY * random.uniform(1, 1.3))
         try:
@@ -107,8 +107,8 @@ async def _look(broker: Broker, queues: Mapping[str, Bounds], url: str, newest: 
 def compare(
     known: Mapping[str, Incident], statuses: Sequence[Status], dead: Mapping[str, int], now: float
 ) -> tuple[dict[str, Incident], list[Status]]:
-    """The incidents that are open now, and the problems that people must be told. ``dead``: the dead letters of each
-    queue."""
+    """Returns the open incidents, and the problems that need an alert. ``dead``: each queue's number of dead
+    letters."""
     incidents, news = {}, []
     for each in statuses:
         if each.state is CheckState.DEAD_LETTERS:
@@ -167,7 +167,7 @@ def _text(news: Sequence[Status]) -> str:
 
 
 def _where() -> str:
-    """Where a person who has never seen this application can type the commands, and how."""
+    """Returns a sentence that tells the reader of an alert where and how to run the commands."""
     app = settings().app
     how = ", as manage.py postroom" if app == DJANGO else f", with --app {app}" if app else ""
     try:

@@ -9,20 +9,19 @@ from typing import Final, Generic, TypeVar
 
 from postroom.threads import in_background
 
-OLD: Final = 60.0
+MAX_AGE: Final = 60.0
 
 T = TypeVar("T")
 
 
 class Refreshed(Generic[T]):
-    """What ``read`` has returned last. It is called again if that is older than ``seconds``, on a thread of its own,
-    and once for all who ask. They wait ``patience`` seconds for the new value, and then get the old one, unless that
-    is older than a minute."""
+    """Caches the result of ``read`` for ``seconds``, and then refreshes it on one background thread. Callers wait up
+    to ``timeout`` seconds for the new value, and then get the old one, unless that is older than a minute."""
 
-    def __init__(self, read: Callable[[], T], seconds: float, patience: float) -> None:
+    def __init__(self, read: Callable[[], T], seconds: float, timeout: float) -> None:
         self._read = read
         self._seconds = seconds
-        self._patience = patience
+        self._timeout = timeout
         self._lock = threading.Lock()
         self._latest: Future[T] | None = None
         self._before: Future[T] | None = None
@@ -34,10 +33,10 @@ class Refreshed(Generic[T]):
             if self._latest is None or (self._latest.done() and time.monotonic() >= self._until):
                 self._before, self._latest = self._latest, in_background(self._refresh)
             latest, before = self._latest, self._before
-        if before is None or time.monotonic() > self._until + OLD:
+        if before is None or time.monotonic() > self._until + MAX_AGE:
             return latest.result()
         with suppress(TimeoutError):
-            return latest.result(self._patience)
+            return latest.result(self._timeout)
         return before.result()
 
     def forget(self) -> None:

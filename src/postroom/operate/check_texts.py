@@ -8,13 +8,13 @@ from postroom.policy.failures import always_failing
 from postroom.policy.report import Running, WorkerReport, backlog, stranger
 
 from .formatting import counted
-from .listing import PATIENCE
+from .listing import REPORT_TIMEOUT
 
 SHARED_NEXT: Final = "give one of them the setting namespace"
 
 
 def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tuple[str, str]:
-    """The sentence, and the command that shows more or solves the problem."""
+    """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
     waiting = counted(backlog(seen.ready, seen.reports))
     seconds = f"{judgement.seconds or 0:,.0f} s"
     reports = [*seen.reports, *seen.stopping]
@@ -54,7 +54,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'consumer')} answered"
             others = "the others hang, or have lost the broker"
             return (
-                f"{waiting} waiting, and {answered} within {PATIENCE:g} s: {others}",
+                f"{waiting} waiting, and {answered} within {REPORT_TIMEOUT:g} s: {others}",
                 f"postroom check worker {queue}",
             )
         case CheckState.STARTING if not seen.consumers:
@@ -77,7 +77,7 @@ def how_long(running: Running) -> str:
 
 
 def shared_with(other: WorkerReport) -> str:
-    """Describes what ``stranger`` has found."""
+    """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
     code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
     return (
         f"another project consumes it too, so each gets events of the other: {other.consumer}, with the code {code}"

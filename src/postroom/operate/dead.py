@@ -27,14 +27,13 @@ from .queue_names import known
 Chooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
 
-MOST_COPIES: Final = 5
+MAX_COPIES: Final = 5
 """Letters with the same id that are shown."""
-MOST_LISTED: Final = 100
+MAX_LISTED: Final = 100
 """Letters of a group whose ids are kept."""
 
 
 def everything(message: Message) -> bool:
-    """Chooses all letters."""
     return True
 
 
@@ -81,7 +80,7 @@ def with_text(text: str) -> Chooser:
 
 
 def _has(data: Any, names: list[str], wanted: str) -> bool:
-    """Whether this value is there. Of a list, one element is enough."""
+    """Returns whether the field at the path ``names`` has the value ``wanted``. In a list, any element may match."""
     if isinstance(data, list):
         return any(_has(each, names, wanted) for each in data)
     if names:
@@ -104,7 +103,7 @@ def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progre
                 message.id.startswith(beginning) and (len(by_id) < 2 or message.id in by_id)
             ):
                 copies = by_id.setdefault(message.id, [])
-                if len(copies) < MOST_COPIES:
+                if len(copies) < MAX_COPIES:
                     copies.append(message)
 
     sweep(broker, [queue], look, progress)
@@ -160,7 +159,7 @@ def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
         if choose(message):
             latest = letter(message, message.headers)
             key = queue, error_of(latest.reason)
-            group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MOST_LISTED))
+            group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MAX_LISTED))
             found[key] = group
             group.count += 1
             group.latest = latest
@@ -171,7 +170,7 @@ def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
 
 
 def queues_with_letters(broker: Broker) -> list[str]:
-    """Raises PostroomError if no queue is known."""
+    """Returns the queues that have dead letters. Raises PostroomError if no queue is known."""
     names = known(broker)
     if not names:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
@@ -210,17 +209,17 @@ def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
     return event
 
 
-def move(broker: Broker, queues: Iterable[str], choose: Chooser, fate: SweepAction, progress: Progress) -> int:
+def move(broker: Broker, queues: Iterable[str], choose: Chooser, action: SweepAction, progress: Progress) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
-    return sweep(broker, queues, lambda _, message: fate if choose(message) else None, progress)[fate]
+    return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress)[action]
 
 
 def sweep(
     broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], SweepAction | None], progress: Progress
 ) -> Counter[SweepAction]:
     """Calls ``judge`` with each queue and letter, and does what it returns; None keeps the letter. Returns how many
-    letters had each fate. Raises BrokerError."""
-    fates: Counter[SweepAction] = Counter()
+    letters got each action. Raises BrokerError."""
+    counts: Counter[SweepAction] = Counter()
     seen = 0
     for queue in queues:
         stored = results_beside(broker, queue)
@@ -234,12 +233,12 @@ def sweep(
             seen += 1
             if seen % 100 == 0:
                 progress(seen)
-            fate = judge(queue, message) or SweepAction.KEEP
-            if fate is SweepAction.DROP and flows:
+            action = judge(queue, message) or SweepAction.KEEP
+            if action is SweepAction.DROP and flows:
                 dropped.append(message.id)
-            return fate
+            return action
 
-        fates.update(broker.sweep_dead(queue, judged))
+        counts.update(broker.sweep_dead(queue, judged))
         if stored is not None:
             stored.forget(dropped)
-    return fates
+    return counts

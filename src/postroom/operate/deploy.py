@@ -21,7 +21,7 @@ from postroom.url import masked
 from .import_application import load
 from .run_checks import LATE
 
-PATIENCE = 13
+STOP_TIMEOUT = 13
 """Seconds until a process that does not stop is killed: the default ``--grace`` of ``process_queue``, and 5 more."""
 
 
@@ -57,7 +57,7 @@ class Plan(Programs):
     live: bool
 
     def verb(self, *words: str) -> list[str]:
-        """A command that other supervisors and monitors run."""
+        """Returns the command line that runs ``postroom`` with these words."""
         return [*self.command, *([] if self.app else ["postroom"]), *words, *self.app]
 
     def consumer(self, which: str) -> list[str]:
@@ -65,7 +65,7 @@ class Plan(Programs):
         return [*self.command, "process_queue", *self.app, which]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
-        """What runs beside the consumers: by its name a description, and the command."""
+        """Returns the description and command of each service besides the consumers, by name."""
         services = {
             "relay": ("the relay, from the outbox to the queues", self.verb("relay") if self.outbox else []),
             "live": ("live events for browsers", self.verb("live") if self.live else []),
@@ -198,7 +198,7 @@ autorestart=true
 startsecs=3
 startretries=60
 stopsignal=TERM
-stopwaitsecs={PATIENCE}
+stopwaitsecs={STOP_TIMEOUT}
 killasgroup=true
 redirect_stderr=true
 stdout_logfile=/var/log/supervisor/{name}.log
@@ -275,7 +275,7 @@ StartLimitIntervalSec=0
 [Service]
 {more}Restart=always
 RestartSec=2
-TimeoutStopSec={PATIENCE}
+TimeoutStopSec={STOP_TIMEOUT}
 ExecStart={command}
 User={plan.user}
 WorkingDirectory={_literal(plan.directory)}
@@ -441,7 +441,7 @@ groups:
 
 
 def _alert(name: str, expression: str, summary: str, topic: str, severity: str = "critical") -> str:
-    """``topic``: of ``postroom help``. ``severity``: empty if the expression has this label."""
+    """Returns an alerting rule. ``topic``: for ``postroom help``. ``severity``: empty if the expression has one."""
     labels = f"        labels:\n          severity: {severity}\n" if severity else ""
     return f"""\
       - alert: Postroom{name}

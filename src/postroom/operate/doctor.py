@@ -33,7 +33,7 @@ SLOW = 2.0  # seconds for an answer of the broker
 
 
 def diagnose() -> Iterator[Finding]:
-    """Ends early if a problem makes the other checks impossible."""
+    """Yields the findings of all checks. Ends early if a problem makes the remaining ones impossible."""
     yield ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
     try:
         app = settings().app

@@ -93,7 +93,7 @@ def _outcome(queue: str, event_id: str) -> EventStatus | None:
 
 
 def _of_parallel_steps(queue: str, event_id: str, flow: Row) -> Progress | None:
-    """How many are done, if the flow waits for several."""
+    """Returns how many of a flow's parallel steps are done. None unless it waits for several."""
     step, stored = msgspec.json.decode(flow.body, type=Waiting).step, results(queue)
     begun = stored.one(event_id, step)
     count = 0 if begun is None or begun.state != StepState.STARTED else msgspec.json.decode(begun.body)

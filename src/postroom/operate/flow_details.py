@@ -18,9 +18,9 @@ from postroom.wire.event import Progress
 from .flows import Flow, find
 from .formatting import clipped, first_line, moment, progress, span
 
-MOST_STEPS: Final = 500
+MAX_STEPS: Final = 500
 """Steps of a flow that are shown: those that came last."""
-BEGINNING: Final = 300
+PREVIEW_LENGTH: Final = 300
 """Characters of a result."""
 
 
@@ -41,11 +41,11 @@ class Step(Struct, frozen=True):
 
     @property
     def fraction(self) -> float | None:
-        """How many of its items are done, as long as some are missing."""
+        """The fraction of this step's items that are done; None unless the step is still running."""
         return self.done / self.items if self.state == "begun" and self.items and self.done is not None else None
 
 
-class Event(Struct, frozen=True):
+class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
     attempt, or why it is dead. ``progress``: what its worker says, if that runs."""
 
@@ -61,12 +61,12 @@ class Details(Struct, frozen=True):
 
     flow: Flow
     steps: list[Step]
-    event: Event | None
+    event: FlowEvent | None
 
 
 def look(broker: Broker, queue: str, beginning: str) -> Details | None:
-    """As ``find``, also for a flow that has done no step. If it is dead or running, and the broker is RabbitMQ, this
-    goes through all delayed events and dead letters."""
+    """Returns the details of a flow, even of one that has done no step. ``beginning`` is as for ``find``. For a dead
+    or running flow on RabbitMQ, this scans all delayed events and dead letters."""
     flow = find(broker, queue, beginning)
     if flow is not None and flow.state not in ("dead", "running"):
         return Details(flow, _steps(broker, flow), None)
@@ -87,7 +87,7 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
     # A wait that was ended by a notification is shown as that.
     rows = [
         row
-        for row in stored.latest_steps(flow.id, MOST_STEPS, BEGINNING)
+        for row in stored.latest_steps(flow.id, MAX_STEPS, PREVIEW_LENGTH)
         if row.source or row.state != StepState.DONE
     ]
     found = [
@@ -130,8 +130,8 @@ def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> Step
 
 
 def _beginning(row: Row | None) -> str:
-    """Of a result."""
-    return "" if row is None else clipped(row.body.decode(errors="replace"), BEGINNING)
+    """Returns the first characters of a step's result."""
+    return "" if row is None else clipped(row.body.decode(errors="replace"), PREVIEW_LENGTH)
 
 
 def _failed(step: Step, row: Row) -> Step:
@@ -139,18 +139,18 @@ def _failed(step: Step, row: Row) -> Step:
     return structs.replace(step, error=failure.summary, traceback=failure.traceback)
 
 
-def _event(broker: Broker, queue: str, event: str) -> Event | None:
+def _event(broker: Broker, queue: str, event: str) -> FlowEvent | None:
     held = broker.look_in_hand(queue, event)
     if held is not None:
-        return Event("running" if held.running else "in hand", error=held.error, progress=held.progress)
+        return FlowEvent("running" if held.running else "in hand", error=held.error, progress=held.progress)
     found = broker.find(queue, event)
     if found is None:
         return None
     error = h.text(found.headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
-    return Event(found.state.value, found.due, error, h.text(found.headers, h.TRACEBACK))
+    return FlowEvent(found.state.value, found.due, error, h.text(found.headers, h.TRACEBACK))
 
 
-def where(event: Event) -> str:
+def where(event: FlowEvent) -> str:
     """Where the event of a flow is, or why it is dead."""
     error = first_line(event.error)
     match event.state:
@@ -166,7 +166,7 @@ def where(event: Event) -> str:
 
 
 def outcome(step: Step) -> str:
-    """What has become of a step, or how far it is."""
+    """Describes a step's result, progress or error."""
     said = [safe(step.result)]
     if step.done is not None:
         said.append(f"{step.done:,} done" if step.items is None else f"{step.done:,} of {step.items:,}")

@@ -19,8 +19,8 @@ from postroom.queues.queue import STEPS_SUFFIX
 
 from .formatting import first_line, moment
 
-State = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
-STATES: Final[dict[FlowState, State]] = {
+StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
+STATES: Final[dict[FlowState, StateName]] = {
     FlowState.DEAD: "dead",
     FlowState.WAITING: "waiting",
     FlowState.RUNNING: "running",
@@ -28,8 +28,8 @@ STATES: Final[dict[FlowState, State]] = {
     FlowState.DONE: "done",
     FlowState.CANCELLED: "cancelled",
 }
-"""In the order in which lists have them."""
-NOT_ENDED: Final[Sequence[State]] = ("dead", "waiting", "running", "sleeping")
+"""The name of each state, in the order in which flows are listed."""
+NOT_ENDED: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping")
 
 
 class Flow(Struct):
@@ -41,7 +41,7 @@ class Flow(Struct):
 
     queue: str
     id: str
-    state: State
+    state: StateName
     since: float | None
     step: str = ""
     notification: str = ""
@@ -54,7 +54,9 @@ class Flow(Struct):
         return None if self.since is None else time.time() - self.since
 
 
-def counts(broker: Broker, queues: Sequence[str], states: Sequence[State] = NOT_ENDED) -> dict[str, dict[State, int]]:
+def counts(
+    broker: Broker, queues: Sequence[str], states: Sequence[StateName] = NOT_ENDED
+) -> dict[str, dict[StateName, int]]:
     """How many flows of these queues are in each of these states. Queues without any are left out. Raises Unsupported
     if flows cannot run on this broker; so do the functions below."""
     chosen = [state for state, name in STATES.items() if name in states]
@@ -70,7 +72,7 @@ def is_declared(queue: str) -> bool:
 
 
 def latest(broker: Broker, queue: str, most: int) -> list[Flow]:
-    """At most so many flows in each state. Those that are longest in it come first."""
+    """Returns up to ``most`` flows for each unfinished state, those that entered it earliest first."""
     stored = results_of(broker, queue)
     return [
         _flow(stored, queue, event, row)

@@ -20,17 +20,16 @@ def first_line(text: str) -> str:
 
 
 def counted(number: int, noun: str = "event") -> str:
-    """``1 event``, ``1,204 events``."""
+    """Returns a number with its noun: ``1 event``, ``1,204 events``."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def count(number: int | None) -> str:
-    """``1,204``."""
     return UNKNOWN if number is None else f"{number:,}"
 
 
 def per_second(rate: float | None) -> str:
-    """``0.4/s``, ``1,204/s``."""
+    """Formats a rate: ``0.4/s``, ``1,204/s``."""
     if rate is None:
         return UNKNOWN
     return f"{rate:.1f}/s" if 0 < rate < 10 else f"{rate:,.0f}/s"
@@ -54,7 +53,7 @@ def span(seconds: float | None) -> str:
 
 
 def progress(its: Progress | None) -> str:
-    """``3 of 10: page 3``."""
+    """Formats a worker's progress: ``3 of 10: page 3``."""
     if its is None:
         return UNKNOWN
     numbers = " of ".join(

@@ -22,10 +22,10 @@ from postroom.errors import BrokerError
 log = logging.getLogger("postroom")
 
 DAY: Final = 86400
-MOST_FINISHED: Final = 1000
+MAX_FINISHED: Final = 1000
 """Finished events of each queue."""
-AGAIN: Final = 2.0
-"""Seconds until the next attempt, if the broker is away."""
+RETRY_INTERVAL: Final = 2.0
+"""Seconds until the next attempt, if the broker is unavailable."""
 
 
 class FinishedEvent(Struct, frozen=True):
@@ -48,10 +48,9 @@ V = TypeVar("V")
 
 class History:
     """Reads what the consumers of ``broker`` report, in a thread of its own, until ``close``. Any thread may call the
-    methods. They return at once; what was there before is complete when ``wait`` returns True.
+    methods. They return at once; earlier records are all included once ``wait`` returns True.
 
-    ``with_events``: reads the finished events too. Without them it needs less time and memory.
-    """
+    ``with_events``: reads the finished events too. Without them it needs less time and memory."""
 
     def __init__(self, broker: Broker, with_events: bool = True) -> None:
         self._lock = threading.Lock()
@@ -68,8 +67,7 @@ class History:
         return next((each.problem for each in self._followed if each.problem), "")
 
     def wait(self, seconds: float) -> bool:
-        """Waits until all has been read that was there at the start. Returns False if that takes longer, or if there
-        is a problem."""
+        """Waits until the records that existed at the start are read. Returns False on a timeout or a ``problem``."""
         until = time.monotonic() + seconds
         while not (done := all(each.complete for each in self._followed)):
             if self.problem or time.monotonic() > until:
@@ -78,7 +76,6 @@ class History:
         return done
 
     def close(self) -> None:
-        """Stops reading."""
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
 
@@ -91,12 +88,12 @@ class History:
             return {queue: copy(today.get(queue, Counts())) for queue in [*yesterday, *today]}
 
     def last_hour(self, queue: str) -> list[Outcomes]:
-        """60 steps of a minute, the latest last."""
+        """Returns a queue's outcomes in 60 buckets of a minute, the oldest first."""
         with self._lock:
             return [copy(step.get(queue, Outcomes())) for step in self._numbers.summary.minutes.latest()]
 
     def last_day(self, queue: str) -> list[Outcomes]:
-        """96 steps of 15 minutes, the latest last."""
+        """Returns a queue's outcomes in 96 buckets of 15 minutes, the oldest first."""
         with self._lock:
             return [copy(step.get(queue, Outcomes())) for step in self._numbers.summary.quarters.latest()]
 
@@ -124,7 +121,7 @@ class History:
 
 
 class _Steps(Generic[V]):
-    """What was counted by queue, in the latest ``number`` steps of ``size`` seconds. ``new``: returns a zero."""
+    """Counts by queue, in the latest ``number`` time buckets of ``size`` seconds. ``new`` returns a zero count."""
 
     def __init__(self, size: int, number: int, new: Callable[[], V]) -> None:
         self._size = size
@@ -133,7 +130,7 @@ class _Steps(Generic[V]):
         self._steps: dict[int, defaultdict[str, V]] = {}
 
     def at(self, moment: float) -> defaultdict[str, V]:
-        """The step of this moment."""
+        """Returns the bucket for this time, and drops expired ones."""
         number = int(moment // self._size)
         if number not in self._steps:
             self._steps[number] = defaultdict(self._new)
@@ -142,13 +139,13 @@ class _Steps(Generic[V]):
         return self._steps[number]
 
     def latest(self) -> list[Mapping[str, V]]:
-        """The current step, and those before it, also if nothing was counted. The latest is the last."""
+        """Returns all buckets up to the current one, including empty ones, the oldest first."""
         now = int(time.time() // self._size)
         return [self._steps.get(number, {}) for number in range(now - self._number + 1, now + 1)]
 
 
 class _Numbers:
-    """What ``metrics.stream`` says."""
+    """The aggregated records of ``metrics.stream``."""
 
     stream, record = METRICS, MetricsRecord
 
@@ -158,7 +155,6 @@ class _Numbers:
         self.days = _Steps(DAY, 2, Counts)
 
     def add(self, record: MetricsRecord, published: float) -> None:
-        """The next record."""
         now = time.time()
         recent, today = record.at > now - 3600, published >= now // DAY * DAY
         for queue, counts in record.queues.items():
@@ -171,7 +167,7 @@ class _Numbers:
 
 
 class _Events:
-    """What ``finished.recent.stream`` says: the ``latest`` of each queue, the oldest first."""
+    """The records of ``finished.recent.stream``: the ``latest`` attempts of each queue, the oldest first."""
 
     stream, record = FINISHED, FinishedRecord
 
@@ -180,12 +176,11 @@ class _Events:
         self.omitted = _Steps(3600, 24, int)
 
     def add(self, record: FinishedRecord, published: float) -> None:
-        """The next record."""
         for queue, id, ended, seconds, attempt, outcome in map(msgspec.structs.astuple, record.events):
             event = FinishedEvent(
                 queue, id, ended - (seconds or 0.0), seconds, attempt, outcome, record.host, record.pid
             )
-            self.latest.setdefault(queue, deque(maxlen=MOST_FINISHED)).append(event)
+            self.latest.setdefault(queue, deque(maxlen=MAX_FINISHED)).append(event)
         for queue, number in record.omitted.items():
             self.omitted.at(published)[queue] += number
 
@@ -194,7 +189,7 @@ T = TypeVar("T", _Numbers, _Events)
 
 
 class _Followed(Generic[T]):
-    """Reads the last day of a stream, and what comes. ``summary``: what it says; empty until all has been read."""
+    """Reads a stream's last day, then follows it. ``summary`` aggregates the records; it is empty until caught up."""
 
     def __init__(self, broker: Broker, new: type[T], lock: threading.Lock) -> None:
         self.summary: T = new()
@@ -213,10 +208,10 @@ class _Followed(Generic[T]):
                 await self._follow()
             except BrokerError as error:
                 self.problem = str(error)
-                await asyncio.sleep(AGAIN)
+                await asyncio.sleep(RETRY_INTERVAL)
 
     async def _follow(self) -> None:
-        """Raises BrokerError, also if the stream was replaced."""
+        """Reads the stream into a new summary. Raises BrokerError, also if the stream was replaced."""
         summary = self._new()
         newest = await asyncio.to_thread(self._broker.newest, summary.stream)
         reader = await asyncio.to_thread(self._broker.reader, summary.stream, None, float(DAY))

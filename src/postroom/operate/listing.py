@@ -17,7 +17,7 @@ from .formatting import first_line
 from .outbox import NOTHING, Outbox, by_queue
 from .queue_names import check, known
 
-PATIENCE = 2.0
+REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""
 
 
@@ -51,8 +51,8 @@ class ListedQueue(Struct):
 
 
 class Listing(Struct):
-    """``delayed``: the delayed events of all queues together; None if unknown. ``silenced``: why the consumers cannot
-    be asked; empty if they can."""
+    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``silenced``: why the
+    consumers cannot be asked; empty if they can."""
 
     queues: list[ListedQueue]
     delayed: int | None
@@ -124,7 +124,7 @@ def in_broker(broker: Broker, queues: list[str], age: float = 0.0, starting: Col
     """The state of these queues, without what waits in outboxes, and without the number of delayed events.
 
     ``starting``: of these queues it also asks consumers that are not connected yet, because they may be unable to
-    start. If a queue has none at all, that takes ``PATIENCE``."""
+    start. If a queue has none at all, that takes ``REPORT_TIMEOUT``."""
     answers = broker.all_figures(queues, age)
     expected = {}
     for queue, answer in answers.items():
@@ -134,7 +134,7 @@ def in_broker(broker: Broker, queues: list[str], age: float = 0.0, starting: Col
     by_queue: defaultdict[str, list[WorkerReport]] = defaultdict(list)
     silenced = ""
     try:
-        for report in broker.reports(expected, PATIENCE):
+        for report in broker.reports(expected, REPORT_TIMEOUT):
             by_queue[report.queue].append(report)
     except BrokerError as error:
         silenced = str(error)
@@ -146,7 +146,7 @@ NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
 
 
 def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerReport]) -> ListedQueue:
-    """``reports``: those of its consumers, which know what the broker does not."""
+    """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
     if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
         return ListedQueue(queue, None, str(answer))
     figures = answer if isinstance(answer, Figures) else NOT_MADE if reports else None

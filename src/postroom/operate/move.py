@@ -79,7 +79,7 @@ def move(
 
 
 def _move_results(old: Broker, new: Broker, queue: str) -> int:
-    """Returns of how many events. They come before the events, because a flow without its steps begins again."""
+    """Moves a queue's results, and returns for how many events. They go first, or a flow would start over."""
     if old.results is None and (new.results is None or not kept_for(queue)):
         return 0  # they stay in the application's database, or it may have no table for them
     stored = results_beside(old, queue)

@@ -13,7 +13,7 @@ from postroom.outbox.database import MissingTables, Waiting
 from postroom.relay.sources import Source
 from postroom.threads import in_background
 
-PATIENCE = 5.0
+READ_TIMEOUT = 5.0
 """Seconds in which a database must answer."""
 
 
@@ -38,7 +38,7 @@ NOTHING: Final = Waiting("", 0, math.inf)
 
 
 def by_queue(outboxes: list[Outbox]) -> dict[str, Waiting]:
-    """What waits in all of them together, without databases that did not answer."""
+    """Sums up the waiting events of all outboxes by queue, leaving out databases that did not answer."""
     totals: dict[str, Waiting] = {}
     for outbox in outboxes:
         for queue, waiting in outbox.waiting.items():
@@ -53,13 +53,13 @@ def look(sources: list[Source]) -> list[Outbox]:
     from concurrent.futures import wait  # --help does without
 
     answers = [(source, in_background(partial(read, source))) for source in sources]
-    wait([answer for _, answer in answers], PATIENCE)
+    wait([answer for _, answer in answers], READ_TIMEOUT)
     outboxes = [answer.result() if answer.done() else _silent(source) for source, answer in answers]
     return [outbox for outbox in outboxes if outbox is not None]
 
 
 def _silent(source: Source) -> Outbox:
-    return Outbox(source.name, error=f"the outbox in database {source.name!r}: no answer within {PATIENCE:g} s")
+    return Outbox(source.name, error=f"the outbox in database {source.name!r}: no answer within {READ_TIMEOUT:g} s")
 
 
 def read(source: Source) -> Outbox | None:

@@ -48,7 +48,7 @@ def read(broker: Broker, history: History) -> str:
 
 
 def _now(listed: Listing) -> Iterator[str]:
-    """What the broker and the consumers say."""
+    """Yields the gauges that come from the broker and the consumers."""
 
     def gauge(name: str, help: str, value: Callable[[ListedQueue, Figures], float | None]) -> str:
         samples = [
@@ -82,7 +82,7 @@ def _now(listed: Listing) -> Iterator[str]:
 
 
 def problems(statuses: list[Status]) -> str:
-    """A sample for each."""
+    """Returns the metric ``postroom_problem``, with a sample for each status."""
     labels = [
         {"queue": each.queue, "state": each.state.value, "severity": each.level.name.lower()} for each in statuses
     ]
@@ -92,7 +92,7 @@ def problems(statuses: list[Status]) -> str:
 
 
 def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
-    """What the consumers have counted. Every process that reads it has the same numbers."""
+    """Yields the consumers' counters and histograms. Every process that reads them gets the same numbers."""
     outcomes = ("consumed", "failed", "retried", "buried", "dropped")
     attempts = [
         ({"queue": queue, "outcome": outcome}, getattr(counts, outcome))
@@ -131,7 +131,7 @@ def _family(name: str, kind: str, help: str, samples: Samples) -> str:
 
 
 def _histogram(name: str, help: str, queues: Mapping[str, tuple[list[int], float]]) -> str:
-    """``queues``: for each, how many values are in each bucket, and their sum."""
+    """Formats a histogram. ``queues`` has each queue's bucket counts, and the sum of its values."""
     lines = [_head(name, "histogram", help)] if queues else []
     for queue, (buckets, total) in queues.items():
         for bound, count in zip([*map("{:g}".format, BOUNDS), "+Inf"], accumulate(buckets), strict=True):

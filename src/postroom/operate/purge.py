@@ -7,7 +7,7 @@ from postroom.extensions.results.states import FlowState
 
 
 def cancel(broker: Broker, queue: str, event_id: str) -> bool | None:
-    """As ``Broker.cancel``. A flow that waits is cancelled too, although it has no event."""
+    """Cancels an event as ``Broker.cancel`` does, and also a waiting flow, which has no event."""
     cancelled = broker.cancel(queue, event_id, False)
     stored = results_beside(broker, queue)
     return cancelled if stored is None else also_cancel(stored, event_id, cancelled)

@@ -17,7 +17,7 @@ from postroom.relay.sources import sources
 
 from .check_texts import describe
 from .formatting import counted
-from .listing import PATIENCE, ListedQueue, Listing, in_broker, with_flows
+from .listing import REPORT_TIMEOUT, ListedQueue, Listing, in_broker, with_flows
 from .outbox import NOTHING, Outbox, by_queue, look
 from .queue_names import OVERDUE_NEXT, check, known, overdue
 
@@ -25,7 +25,7 @@ LATE = (30.0, 120.0)
 """Seconds in the outbox from which an event is a warning, and critical."""
 
 ALL_CONSUMERS = "all consumers"
-"""What a status is about if none of them can be asked."""
+"""The subject of the status that says that no consumer can be asked."""
 
 BoundsOf = Callable[[str], Bounds]
 """Returns the bounds of a queue."""
@@ -50,7 +50,7 @@ class Measure(Struct, frozen=True):
     bounds: tuple[float, float] | None = None
 
 
-class Outcome(Struct):
+class CheckResult(Struct):
     """The result of a check. ``fine``: the summary if everything is OK; by default the number of queues."""
 
     statuses: list[Status]
@@ -59,11 +59,11 @@ class Outcome(Struct):
 
     @property
     def level(self) -> Level:
-        """The worst."""
+        """The worst level of all statuses."""
         return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
 
 
-def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf) -> Outcome:
+def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf) -> CheckResult:
     """Checks these queues, or all that have a worker. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
     BrokerError if the broker cannot be reached, and UnknownQueue."""
     for queue in queues:
@@ -71,7 +71,7 @@ def of_queues(what: str, broker: Broker, queues: list[str], bounds_of: BoundsOf)
     broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
     names = queues or list(registry.assignments()) or known(broker)
     listed = in_broker(broker, names, starting=names)
-    outcome = Outcome([], [])
+    outcome = CheckResult([], [])
     for state in with_flows(broker, listed).queues:
         bounds = bounds_of(state.queue)
         for status in judged(state, JUDGES[what], bounds):
@@ -102,20 +102,13 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
 
 
 def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Status]:
-    """What these judges say about a queue. Those after the first one are left out if all is well."""
+    """Returns a queue's status from the first judge, and from each further judge that finds a problem."""
     if state.error is not None:
         return [Status(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
         what = "it does not exist in the broker, so nobody consumes it"
-        return [
-            Status(
-                Level.CRITICAL,
-                CheckState.NO_QUEUE,
-                state.queue,
-                what,
-                f"postroom process_queue --queue {state.queue}",
-            )
-        ]
+        command = f"postroom process_queue --queue {state.queue}"
+        return [Status(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]
     figures = state.figures
@@ -174,19 +167,18 @@ def declared_bounds(queue: str) -> Bounds:
 
 
 def all_of(queues: list[str]) -> str:
-    """What a status is about if it is about these queues, or about all."""
+    """Returns the subject for a status that concerns these queues, or all queues."""
     names = queues or [queue.name for queue in registry.queues()]
     return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
 
 
 def worst_first(statuses: Iterable[Status]) -> list[Status]:
-    """Sorted by level, the worst first."""
     return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
 
 
-def outbox(queues: list[str], late: tuple[float, float]) -> Outcome:
-    """Whether events leave the outbox soon, of ``queues`` or of all, and a relay runs. ``late``: as ``LATE``. Raises
-    PostroomError if there is no outbox."""
+def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
+    """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
+    is like ``LATE``. Raises PostroomError if there is no outbox."""
     places = sources()
     if not places:
         raise PostroomError(
@@ -198,16 +190,16 @@ def outbox(queues: list[str], late: tuple[float, float]) -> Outcome:
     waiting = sum(waits.depth for each in outboxes for waits in each.waiting.values())
     measures = list(_outbox_measures(outboxes, queues, late))
     relays = max((each.relays for each in outboxes if each.relays is not None), default=None)
-    return Outcome(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
+    return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
 
 
-def live(places: list[tuple[str, int]]) -> Outcome:
-    """Whether the live servers at these hosts and ports answer, and hear from the broker."""
-    outcome = Outcome([], [])
+def live(places: list[tuple[str, int]]) -> CheckResult:
+    """Checks that the live servers at these hosts and ports answer, and are connected to the broker."""
+    outcome = CheckResult([], [])
     clients = 0
     for host, port in places:
         about = f"live server {host}:{port}"
-        connection = http.client.HTTPConnection(host, port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection(host, port, timeout=REPORT_TIMEOUT)
         try:
             connection.request("GET", "/live/health")
             answer = connection.getresponse()

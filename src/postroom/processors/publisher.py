@@ -2,7 +2,6 @@
 
 import logging
 import os
-import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -12,6 +11,7 @@ from uuid import uuid4
 
 from postroom import Queue, queue_json_publish
 from postroom.errors import WrongPayload
+from postroom.extensions.django_guard import in_test_environment
 
 log = logging.getLogger("postroom")
 
@@ -50,8 +50,9 @@ class BackgroundPublisher(ABC, Generic[T]):
         """Removes all that was collected, and returns it as payloads."""
 
     def start(self) -> None:
-        """Starts the thread, unless it runs. In tests there is none: they call ``publish``."""
-        if self._thread is not None or _in_a_test():
+        """Starts the thread, unless it runs. Tests call ``publish`` instead: a thread could outlive them, and
+        publish to the real broker."""
+        if self._thread is not None or in_test_environment():
             return
         with self._starting:
             if self._thread is None:
@@ -104,9 +105,3 @@ class BackgroundPublisher(ABC, Generic[T]):
             except WrongPayload as error:
                 log.error("an event with %s is lost: %s", self.what, error)
             self._unsent.popleft()
-
-
-def _in_a_test() -> bool:
-    """Between Django's ``setup_test_environment`` and its end. A thread that starts there may publish after that, to
-    the broker of the settings."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

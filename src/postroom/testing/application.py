@@ -24,7 +24,7 @@ def worker_context() -> Context:
 
 
 def _use_settings() -> None:
-    """Django's settings decide again, whatever code has activated in this context."""
+    """Resets this context's language, time zone and URLs to those of Django's settings."""
     from django.conf import settings
     from django.urls import set_script_prefix, set_urlconf
     from django.utils import timezone, translation
@@ -36,10 +36,10 @@ def _use_settings() -> None:
 
 
 def load_workers() -> None:
-    """Imports the workers of Django's apps or of the setting ``app``. Without these the test must have imported
-    them."""
+    """Imports the workers of Django's apps, or of the setting ``app``. Otherwise the test must import them itself."""
     if django_is_used():
-        for app in sys.modules["django.apps"].apps.get_app_configs():
-            discovery.load_submodule(app.name, "workers")
+        from postroom.django.apps import import_workers
+
+        import_workers()
     elif settings().app != DJANGO:
         discovery.load_configured()

@@ -28,7 +28,8 @@ from .drained import Drained
 from .fault_mode import Faults
 from .jumping_loop import JumpingLoop
 
-MOST = 10_000
+MAX_RUNS = 10_000
+ERRORS = (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
 
 
 class NotConsumed(PostroomError):
@@ -77,7 +78,7 @@ class Drain(InlineConsumer):
         return self.drained
 
     def runner_for(self, queue: str) -> QueueRunner:
-        """In Django an async worker runs as a plain one, because its queries must use the test's transaction."""
+        """Returns a queue's runner. In Django an async worker runs synchronously, to use the test's transaction."""
         assignment = registry.assignments()[queue]
         if assignment.kind == WorkerKind.ASYNC and django_is_used():
             from asgiref.sync import async_to_sync
@@ -89,10 +90,9 @@ class Drain(InlineConsumer):
         return QueueRunner(assignment, None if self._only is None else time.time)
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
-        """As ``InlineConsumer.consume``."""
-        if self._runs == MOST:
+        if self._runs == MAX_RUNS:
             raise PostroomError(
-                f"the queues are not empty after {MOST:,} runs; does a worker publish to its own queue, or raise "
+                f"the queues are not empty after {MAX_RUNS:,} runs; does a worker publish to its own queue, or raise "
                 f"Retry, without end? So far: {self._counted()}"
             )
         self._runs += 1
@@ -100,11 +100,7 @@ class Drain(InlineConsumer):
         for (event, *_), outcome, error in self.outcomes:
             if isinstance(error, KeyboardInterrupt):
                 self._fail(error)
-            elif (
-                isinstance(outcome, Failed)
-                and outcome.kind in (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
-                and self._raises
-            ):
+            elif isinstance(outcome, Failed) and outcome.kind in ERRORS and self._raises:
                 if error is None or isinstance(error, Undecodable):
                     name = f"{queue.name} {event.delivery.message.id}"
                     error = NotConsumed(f"{name}: {outcome.error}\n{outcome.traceback}")
@@ -115,13 +111,12 @@ class Drain(InlineConsumer):
             self._fail(error)
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
-        """As ``InlineConsumer.settle``."""
         for events, outcome, _ in outcomes:
             if not isinstance(outcome, Failed):
                 self.count_done(events)
             elif outcome.kind is FailureKind.RETRY:
                 self.drained.retried += 1
-            elif outcome.kind in (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER):
+            elif outcome.kind in ERRORS:
                 self.drained.failed += 1
         super().settle(outcomes)
         if (existing := self.broker.queues()) != self._existing:
@@ -130,19 +125,16 @@ class Drain(InlineConsumer):
             self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
 
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
-        """Without the waits that only matter beside other consumers and events: batches do not wait for more events,
-        and there are no limits."""
+        """Returns a queue's declaration without batch delays and rate limits, which would only slow a test down."""
         declared = declaration_of(assignment)
         unique = declared.throttle is not None and declared.throttle.unique and self._only is None
         throttle = Throttle(unique=True) if unique else None
-        return structs.replace(declared, prefetch=MOST, batch_seconds=0.0, throttle=throttle)
+        return structs.replace(declared, prefetch=MAX_RUNS, batch_seconds=0.0, throttle=throttle)
 
     def count_done(self, events: list[InFlightEvent]) -> None:
-        """These are done."""
         self.drained.done += len(events)
 
     def buried(self, event: Delivery, errors: Sequence[BaseException]) -> None:
-        """As ``InlineConsumer.buried``."""
         if errors and self._raises:
             self._fail(errors[0])
 
@@ -154,7 +146,7 @@ class Drain(InlineConsumer):
 
 
 class _SilentLog(Log):
-    """It only counts, so that tests find in the log what their own code has written."""
+    """Counts outcomes but writes nothing, so that a test's log has only the lines of its own code."""
 
     def _write(self, *line: object, **fields: object) -> None:
         pass

@@ -14,8 +14,8 @@ from postroom.errors import PostroomError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MOST = {"twice": 1, "out_of_order": 3, "late": 1, "crashed": 2}
-"""How often an event can meet a fault. So a drain ends even if the probability is 1."""
+MAX_TRIES = {"twice": 1, "out_of_order": 3, "late": 1, "crashed": 2}
+"""How often each fault is tried on one event, so that a drain ends even if the probability is 1."""
 
 
 class Dealt(Struct):
@@ -104,7 +104,7 @@ class Faults(ContextDecorator):
         ids."""
         chance = self._chances[fault]
         keys = [(fault, queue, event) for event in events]
-        if chance == 0 or any(self._thrown[key] >= MOST[fault] for key in keys):
+        if chance == 0 or any(self._thrown[key] >= MAX_TRIES[fault] for key in keys):
             return False
         self._thrown.update(keys)
         if self.dice.random() >= chance:
@@ -119,3 +119,8 @@ latest = ""
 
 faults = Faults
 """In lower case, as Python's own context managers are."""
+
+
+def forget_latest() -> None:
+    global latest
+    latest = ""

@@ -17,11 +17,8 @@ HOW = "was killed by a fault of the test"
 
 
 class FaultyDrain(Drain):
-    """A drain inside ``with faults(…)``."""
-
     @property
     def faults(self) -> Faults:
-        """The faults to simulate."""
         assert Faults.active is not None
         return Faults.active
 
@@ -30,7 +27,7 @@ class FaultyDrain(Drain):
         return self.faults.deal(fault, queue, [event.delivery.message.id for event in events])
 
     def take(self, queue: QueueState) -> list[InFlightEvent]:
-        """As ``InlineConsumer.take``, but some events come late, after others, or twice in a batch."""
+        """Takes the next events, but delays or reorders some, or duplicates them within a batch."""
         if queue.alone:
             return super().take(queue)
         size = queue.declaration.batch_size if queue.is_batch else 1
@@ -54,8 +51,7 @@ class FaultyDrain(Drain):
         return taken[:room] + doubles
 
     def settle(self, outcomes: list[InlineOutcome]) -> None:
-        """As ``InlineConsumer.settle``, but some events run again, because their executor crashes or because they are
-        delivered twice."""
+        """Settles the outcomes, but redelivers some events, as duplicates or after a simulated crash."""
         finished = [event for events, outcome, _ in outcomes if not isinstance(outcome, Failed) for event in events]
         repeated = finished
         if finished and self._deals("crashed", *finished):
@@ -70,7 +66,7 @@ class FaultyDrain(Drain):
         super().settle([outcome for outcome in outcomes if outcome[0]])
 
     def count_done(self, events: list[InFlightEvent]) -> None:
-        """As ``Drain.count_done``, but each event counts once."""
+        """Counts each event as done only once."""
         for event in events:
             known = event.delivery.queue, event.delivery.message.id
             if known not in self.faults.done:

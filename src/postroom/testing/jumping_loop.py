@@ -8,7 +8,7 @@ from postroom.brokers.memory import MemoryBroker
 
 
 class JumpingLoop(asyncio.BaseEventLoop):
-    """If it has nothing to do and no timer, it calls ``idle``."""
+    """Calls ``idle`` when it has no callback to run and no timer."""
 
     def __init__(self, broker: MemoryBroker, idle: Callable[[], None]) -> None:
         super().__init__()
@@ -20,7 +20,7 @@ class JumpingLoop(asyncio.BaseEventLoop):
         return self._broker.ahead
 
     def select(self, timeout: float | None) -> list[Any]:
-        """As that of a selector. ``timeout``: the seconds until the next timer; None if there is none."""
+        """Replaces the selector: advances the clock by ``timeout``, which is None if there is no timer."""
         if timeout is None:
             self._idle()
         elif timeout > 0:
@@ -28,11 +28,11 @@ class JumpingLoop(asyncio.BaseEventLoop):
         return []
 
     def _process_events(self, events: list[Any]) -> None:
-        """There are none."""
+        """Does nothing, because there are no I/O events."""
 
     def _write_to_self(self) -> None:
-        """It never waits, so nobody has to wake it."""
+        """Does nothing, because this loop never sleeps."""
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """An exception in a callback is our bug."""
+        """Raises a callback's exception, which is a bug in Postroom."""
         raise context["exception"]

@@ -14,8 +14,7 @@ class PostroomMixin:
     """Replaces the broker by queues in memory, which are empty at the start of each test.
 
     Put it before the TestCase: ``class InviteTests(PostroomMixin, TestCase)``. The transaction of Django's TestCase
-    never commits. So ``published`` and ``drain`` do what the commit would do.
-    """
+    never commits. So ``published`` and ``drain`` do what the commit would do. ``Room`` documents the methods."""
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
         """Runs the test with its queues. (Not in ``setUp``, because tests override that.)"""
@@ -25,27 +24,21 @@ class PostroomMixin:
             return super().run(result)  # type: ignore[misc,no-any-return]
 
     def published(self, queue: "Queue[Any] | str") -> list[Any]:
-        """See ``Room.published``."""
         return _room().published(queue)
 
     def live_events(self) -> "list[LiveEvent]":
-        """See ``Room.live_events``."""
         return _room().live_events()
 
     def outcomes(self) -> "list[Outcome]":
-        """See ``Room.outcomes``."""
         return _room().outcomes()
 
     def revoked(self) -> list[str]:
-        """See ``Room.revoked``."""
         return _room().revoked()
 
     def drain(self, raises: bool = True) -> "Drained":
-        """See ``Room.drain``."""
         return _room().drain(raises)
 
     async def adrain(self, raises: bool = True) -> "Drained":
-        """``drain`` for async tests."""
         return await _room().adrain(raises)
 
 

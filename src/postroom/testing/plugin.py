@@ -28,7 +28,7 @@ def pytest_runtest_makereport(call: pytest.CallInfo[Any]) -> Generator[None, Any
     """Shows the seed if a test fails after its ``with faults(…)`` has ended."""
     report = (yield).get_result()
     if call.when == "setup":
-        fault_mode.latest = ""
+        fault_mode.forget_latest()
     elif report.failed and call.excinfo is not None:
         notes = getattr(call.excinfo.value, "__notes__", ())
         if fault_mode.latest and fault_mode.latest not in notes:

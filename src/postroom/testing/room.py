@@ -78,7 +78,7 @@ class Room:
         return [declared.codec.decode(body) for name, body in self._published if name == declared.name]
 
     def live_events(self) -> list[LiveEvent]:
-        """All live events that this test has sent, in order. On commit is as for ``published``."""
+        """Returns this test's live events, in order. First simulates the commit, as ``published`` does."""
         self._commit()
         return list(self._live)
 

@@ -58,7 +58,7 @@ class TestTransaction:
 
 
 def _publishes(callback: Any) -> bool:
-    """Whether it is the outbox's callback. Does not import the outbox."""
+    """Returns whether an on-commit callback is the outbox's, without importing the outbox."""
     return getattr(getattr(callback, "func", None), "__module__", "") == "postroom.django.outbox"
 
 

@@ -14,8 +14,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from postroom.django.permission import View
 
 COOKIE: Final = "postroom_dashboard"
-QUIET: Final = 30.0
-"""Seconds after which a connection is closed that sends nothing."""
+IDLE_TIMEOUT: Final = 30.0
+"""Seconds after which an idle connection is closed."""
 
 
 def set_up() -> str:
@@ -42,7 +42,7 @@ def set_up() -> str:
 
 
 def server(host: str, port: int) -> ThreadedWSGIServer:
-    """Call its ``serve_forever``. Raises OSError if it cannot listen there."""
+    """Returns a server on which to call ``serve_forever``. Raises OSError if it cannot listen at this address."""
     from django.core.wsgi import get_wsgi_application
     from django.urls import include, path
     from django.views.static import serve
@@ -55,16 +55,16 @@ def server(host: str, port: int) -> ThreadedWSGIServer:
 
 
 class Handler(WSGIRequestHandler):
-    """Logs nothing, because the addresses may have the token."""
+    """Logs nothing, because a URL may contain the token."""
 
-    timeout = QUIET
+    timeout = IDLE_TIMEOUT
 
     def log_message(self, format: str, *arguments: Any) -> None:
         return
 
 
 def behind_token(get_response: View) -> View:
-    """Middleware. The token comes once in the address, and then in a cookie. Who has it may do anything."""
+    """Middleware that grants all permissions to requests with the token: first in the URL, then in a cookie."""
     from django.contrib.auth.models import User
 
     # Browsers send the cookies of one port to the others too.

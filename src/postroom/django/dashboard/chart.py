@@ -10,9 +10,9 @@ STEP: Final = 4
 
 
 def chart(steps: Sequence[Outcomes], height: int) -> dict[str, Any]:
-    """A bar for each step, with the attempts that have succeeded and those that have not. ``done`` and ``failed``:
-    SVG paths with a line for each step, one above the other. ``finished`` and ``failures``: the sums. ``most``: what
-    the highest bar stands for."""
+    """Returns a bar of successful and failed attempts for each time step. ``done`` and ``failed``: SVG paths with a
+    line for each step, one above the other. ``finished`` and ``failures``: the sums. ``most``: the count of the
+    highest bar."""
     counts = [(step.consumed + step.retried + step.dropped, step.failed + step.buried) for step in steps]
     most = max((good + bad for good, bad in counts), default=0)
     done, failed = [], []

@@ -1,5 +1,4 @@
-"""The dead letters of all queues: by error, and those with a text. They are read in the background, because there may
-be hundreds of thousands."""
+"""Groups and searches the dead letters of all queues, in the background: there may be hundreds of thousands."""
 
 import threading
 import time
@@ -20,21 +19,21 @@ from postroom.queues.dead_letter import letter
 from postroom.threads import in_background
 from postroom.wire.message import Message
 
-PATIENCE: Final = 0.2
-"""Seconds that a page waits for the end."""
-REST: Final = 10
-"""After the letters of a queue were read, they are not read again for so many times as long as that took."""
-MOST_MATCHES: Final = 100
-BEGINNING: Final = 300
+PAGE_TIMEOUT: Final = 0.2
+"""Seconds that a page waits until the dead letters are read."""
+COOLDOWN_FACTOR: Final = 10
+"""A queue's dead letters are not read again for this multiple of the time that reading them took."""
+MAX_MATCHES: Final = 100
+PREVIEW_LENGTH: Final = 300
 """Characters of a payload in a list."""
-FRESH: Final = 30.0
-"""Seconds for which a result is shown again to those who search for the same."""
-MOST_KEPT: Final = 8
+SEARCH_LIFETIME: Final = 30.0
+"""Seconds for which the result of a search is cached."""
+MAX_SEARCHES: Final = 8
 
 
 class Reading:
-    """Reads the letters of some queues in the background. ``numbers``: how many each has. ``ended``: when, by
-    ``time.monotonic``; infinite before that. ``problem``: why it has ended early."""
+    """Reads the dead letters of some queues in the background. ``numbers``: how many each queue has. ``ended``: when
+    reading ended, by ``time.monotonic``; infinite until then. ``problem``: why it ended early."""
 
     def __init__(self, numbers: Mapping[str, int], read: Callable[[dead.Progress], object]) -> None:
         self.ended = inf
@@ -46,12 +45,11 @@ class Reading:
 
     @property
     def progress(self) -> str:
-        """How far it is, for people; empty at the end."""
+        """A sentence that says how many dead letters are read so far; empty at the end."""
         return "" if self.ended < inf else f"{self._number:,} of {self._total:,} dead letters are read so far."
 
     def wait(self) -> None:
-        """Until the end, for a moment at most."""
-        wait([self._done], PATIENCE)
+        wait([self._done], PAGE_TIMEOUT)
 
     def _run(self) -> None:
         try:
@@ -65,8 +63,8 @@ class Reading:
         self._number = number
 
 
-class _Known(Struct, frozen=True):
-    """What a queue had. ``number``: how many letters. ``until``: when they may be read again."""
+class _Cached(Struct, frozen=True):
+    """The cached dead letters of a queue. ``number``: how many. ``until``: when they may be read again."""
 
     number: int = 0
     groups: list[dead.Group] = []
@@ -74,19 +72,18 @@ class _Known(Struct, frozen=True):
 
 
 class DeadLetters:
-    """The letters of all queues, by error or with a text."""
+    """Caches the groups and searches of dead letters. ``reading`` is the latest background read."""
 
     def __init__(self, broker: Broker) -> None:
         self.reading: Reading | None = None
-        """The latest one."""
         self._broker = broker
         self._lock = threading.Lock()
-        self._known: defaultdict[str, _Known] = defaultdict(_Known)
+        self._known: defaultdict[str, _Cached] = defaultdict(_Cached)
         self._searches: dict[tuple[tuple[str, ...], str], Search] = {}  # the latest, of all users
 
     def groups(self, numbers: Mapping[str, int]) -> list[dead.Group]:
-        """What is known of these queues, the latest first. Reads the letters of a queue only if their number has
-        changed. ``numbers``: how many each has."""
+        """Returns the cached groups of these queues, the latest first. Reads the letters of a queue only if their
+        number has changed. ``numbers``: how many each has."""
         with self._lock:
             now = time.monotonic()
             changed = {
@@ -102,20 +99,20 @@ class DeadLetters:
         return sorted(groups, key=lambda each: each.latest.died or 0.0)[::-1]
 
     def search(self, numbers: Mapping[str, int], text: str) -> "Search":
-        """The search for this text in these queues. It begins at the first call, and again if its result is old."""
+        """Returns the cached search for this text in these queues, or starts one if it is missing or expired."""
         key = tuple(numbers), text
         with self._lock:
             search = self._searches.pop(key, None)
-            if search is None or time.monotonic() > search.reading.ended + FRESH:
+            if search is None or time.monotonic() > search.reading.ended + SEARCH_LIFETIME:
                 search = Search(self._broker, numbers, text)
             self._searches[key] = search
-            while len(self._searches) > MOST_KEPT:
+            while len(self._searches) > MAX_SEARCHES:
                 del self._searches[next(iter(self._searches))]
         search.reading.wait()
         return search
 
     def forget(self, queue: str) -> None:
-        """Has them read again, because somebody has changed them."""
+        """Drops the cached groups of a queue whose dead letters have changed."""
         with self._lock:
             self._known.pop(queue, None)
 
@@ -131,18 +128,18 @@ class DeadLetters:
             ended = time.monotonic()
             with self._lock:
                 if self._known[queue] is known:  # otherwise somebody has changed them meanwhile
-                    self._known[queue] = _Known(number, groups, ended + REST * (ended - began))
+                    self._known[queue] = _Cached(number, groups, ended + COOLDOWN_FACTOR * (ended - began))
             before += number
 
 
 class Search:
-    """Looks for ``text``, as ``dead.with_text`` does. ``numbers``: how many letters each queue has. ``count``: how
-    many have the text; ``matches`` has the last 100 of these, as the page shows them, each with the time when it was
-    buried."""
+    """Searches dead letters for ``text``, as ``dead.with_text`` does. ``numbers``: how many each queue has.
+    ``count``: how many match. ``matches``: the last 100 matches as the page shows them, each with its time of
+    burial."""
 
     def __init__(self, broker: Broker, numbers: Mapping[str, int], text: str) -> None:
         self.count = 0
-        self.matches: deque[tuple[float, dict[str, str]]] = deque(maxlen=MOST_MATCHES)
+        self.matches: deque[tuple[float, dict[str, str]]] = deque(maxlen=MAX_MATCHES)
         self._choose = dead.with_text(text)
         self.reading = Reading(numbers, lambda progress: dead.sweep(broker, numbers, self._look, progress))
 
@@ -156,6 +153,6 @@ class Search:
                 "id": found.id,
                 "died": moment(found.died),
                 "reason": first_line(found.reason),
-                "payload": clipped(safe(message.body[: 4 * BEGINNING].decode(errors="replace")), BEGINNING),
+                "payload": clipped(safe(message.body[: 4 * PREVIEW_LENGTH].decode(errors="replace")), PREVIEW_LENGTH),
             }
             self.matches.append((found.died or 0.0, shown))

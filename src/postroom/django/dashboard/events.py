@@ -11,28 +11,28 @@ from postroom.queues.dead_letter import letter
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
-from .dead_letters import BEGINNING
+from .dead_letters import PREVIEW_LENGTH
 
-SHOWN: Final = 20_000
+MAX_PAYLOAD_LENGTH: Final = 20_000
 """Characters of a payload."""
 
 
 def waiting_event(message: Message, payloads: bool) -> dict[str, Any]:
-    """An event that is ready or delayed. ``error`` and ``traceback``: those of its latest attempt."""
+    """Describes a ready or delayed event. ``error`` and ``traceback`` are those of its latest attempt."""
     event = {
         "id": message.id,
         "published": moment(message.published),
         "attempt": h.number(message.headers, h.ATTEMPTS) + 1,
     }
     if payloads:
-        event["payload"] = clipped(payload(message.body), BEGINNING)
-        event["error"] = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), BEGINNING)
+        event["payload"] = clipped(payload(message.body), PREVIEW_LENGTH)
+        event["error"] = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), PREVIEW_LENGTH)
         event["traceback"] = _traceback(message)
     return event
 
 
 def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
-    """A dead letter. ``editable``: the payload as text, unless it is too long."""
+    """Describes a dead letter. ``editable`` is the payload as text, unless it is too long."""
     its = letter(message, message.headers)
     shown: dict[str, Any] = {
         "letter": its,
@@ -42,8 +42,8 @@ def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
     }
     if payloads:
         body = payload(message.body, indent=2)
-        more = len(body) - SHOWN
-        shown["payload"] = body if more <= 0 else f"{body[:SHOWN]}\n… {more:,} more characters"
+        more = len(body) - MAX_PAYLOAD_LENGTH
+        shown["payload"] = body if more <= 0 else f"{body[:MAX_PAYLOAD_LENGTH]}\n… {more:,} more characters"
         shown["editable"] = _editable(message.body) if more <= 0 else ""
         shown["traceback"] = _traceback(message)
     return shown
@@ -54,7 +54,7 @@ def _traceback(message: Message) -> str:
 
 
 def _editable(body: bytes) -> str:
-    """The payload as it was published, with line ends if it is JSON. Empty if it is no text."""
+    """Returns the payload as it was published, indented if it is JSON. Empty if it is binary."""
     try:
         return msgspec.json.format(body, indent=2).decode()
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -1,4 +1,4 @@
-"""The pages about flows: those of a queue, and one with its steps."""
+"""The pages that list the flows of a queue, and show one flow with its steps."""
 
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from postroom.wire.codec import BadBody, parse
 from .page import answer, may_see_payloads, page, record, shown
 from .watch import watch
 
-MOST: Final = 50
+MAX_FLOWS: Final = 50
 """Flows of each state that are listed."""
 
 ACTIONS: Final = {
@@ -31,28 +31,28 @@ ACTIONS: Final = {
     "stop": ("stopped", "Its step is being stopped, and it will be a dead letter."),
     "cancel": ("cancelled", "It is cancelled."),
 }
-"""What a POST can do. What the log says, and what the user reads afterwards."""
+"""The actions of a POST, each with its word for the log and its message for the user."""
 
 
 @page()
 def listed(request: HttpRequest, queue: str) -> HttpResponse:
-    """The flows of a queue that have not ended."""
+    """Lists the unfinished flows of a queue."""
     broker = watch().broker
     check(broker, queue)
     payloads = may_see_payloads(request.user, queue)
-    latest = [_permitted(Details(flow, [], None), payloads).flow for flow in flows.latest(broker, queue, MOST)]
+    latest = [_permitted(Details(flow, [], None), payloads).flow for flow in flows.latest(broker, queue, MAX_FLOWS)]
     context = {
         "live": True,
         "counts": [(state, f"{number:,}") for state, number in flows.counts(broker, [queue]).get(queue, {}).items()],
         "flows": [(flow, span(flow.age), flows.what(flow)) for flow in latest],
-        "most": MOST,
+        "most": MAX_FLOWS,
     }
     return answer(request, "flows", f"Flows of {queue}", context, queue)
 
 
 @page("POST")
 def one(request: HttpRequest, queue: str) -> HttpResponse:
-    """One flow. ``?id`` is its id, or the beginning. POST does one of ``ACTIONS``."""
+    """Shows the flow whose id begins with ``?id``. A POST runs one of ``ACTIONS``."""
     broker = watch().broker
     check(broker, queue)
     problem = ""
@@ -110,7 +110,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
 
 
 def _permitted(its: Details, payloads: bool) -> Details:
-    """What a user may see. Errors, results and what workers say may have parts of payloads."""
+    """Without permission to see ``payloads``, removes errors, results and progress, which may quote them."""
     if payloads:
         return its
     steps = [structs.replace(each, result="", error=shown(each.error, False), traceback="") for each in its.steps]

@@ -1,4 +1,4 @@
-"""What all pages do: who may see and change what, what they answer, and what is logged."""
+"""What all dashboard pages share: permissions, rendering and the audit log."""
 
 import logging
 import re
@@ -21,12 +21,12 @@ from postroom.printable import safe
 log = logging.getLogger("postroom")
 
 MAILS: Final = ("email", "email_bulk", "inbound_mail", "inbound_mail_parsed")
-"""The queues of mails. By default nobody sees their payloads, because these have links that set a password."""
+"""The email queues. By default nobody sees their payloads, which contain links that reset a password."""
 
 
 def page(*methods: str) -> Callable[[View], View]:
-    """Decorates a view that only some may see, and that says so if the broker does not answer. ``methods``: those
-    beside GET. A POST changes a queue, which not all of them may."""
+    """Returns a view decorator that checks permissions, and shows an error page if the broker is unavailable.
+    ``methods`` are allowed besides GET. A POST changes a queue, so it needs a further permission."""
 
     def decorate(view: View) -> View:
         @wraps(view)
@@ -46,9 +46,9 @@ def page(*methods: str) -> Callable[[View], View]:
 
 
 def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any], queue: str = "") -> HttpResponse:
-    """The page. With ``?live``, only its part that changes, as JSON: see dashboard.js. Pages with such a part have
-    ``live`` in their context. ``queue``: the one that the page is about. The heading is not called ``title``, because
-    layouts such as the admin's show that too."""
+    """Renders a page. With ``?live``, only the part that changes, as JSON: see dashboard.js. Pages with such a part
+    have ``live`` in their context. ``queue``: the one that the page is about. The heading is not called ``title``,
+    because layouts such as the admin's show that too."""
     part = "live" in request.GET
     frame = f"postroom/dashboard/{'live' if part else 'frame'}.html"
     its = {"name": name, "heading": heading, "frame": frame, **context}
@@ -60,13 +60,13 @@ def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any
 
 
 def may_see_payloads(user: Any, queue: str) -> bool:
-    """By default superusers, except those of mails."""
+    """Returns whether the user may see this queue's payloads. By default superusers may, except for email."""
     default = getattr(user, "is_superuser", False) and queue not in MAILS
     return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", default, user, queue)
 
 
 def may_change(user: Any, queue: str) -> bool:
-    """By default superusers."""
+    """Returns whether the user may change this queue. By default only superusers may."""
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
 
 
@@ -74,8 +74,8 @@ _RAISED = re.compile(r"(?:it failed: |all \d+ attempts failed, the last with )([
 
 
 def shown(reason: str, payloads: bool) -> str:
-    """Why an event was buried. Without permission to see payloads, only the type of an exception, because its text
-    may contain parts of them."""
+    """Returns why an event was buried. Without permission to see payloads, only the type of an exception, because its
+    text may contain parts of them."""
     if payloads:
         return first_line(reason) or "no reason is given"
     raised = _RAISED.match(reason)

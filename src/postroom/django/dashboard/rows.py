@@ -1,4 +1,4 @@
-"""What the tables say about queues and consumers, in words."""
+"""Builds the rows and sentences that the dashboard shows for queues and consumers."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -25,7 +25,7 @@ COLUMNS: Final = ("Ready", "In hand", "Delayed", "Dead", "Oldest", "To clear")
 
 
 def verdict(snapshot: Snapshot) -> str:
-    """One sentence. It has no numbers that change all the time, because screen readers read each change."""
+    """Sums up all queues in a sentence. It has no fast-changing numbers, because screen readers read each change."""
     if snapshot.away:
         return "The broker cannot be used."
     if not snapshot.problems:
@@ -42,13 +42,13 @@ def verdict(snapshot: Snapshot) -> str:
 
 
 def words(status: Status) -> str:
-    """Such as ``no consumers``."""
+    """Returns a short label for the status, such as ``no consumers``."""
     backlog = status.state in (CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY)
     return "backlog" if backlog else status.state.replace("-", " ")
 
 
 def foremost(states: list[ListedQueue], problems: list[Status], most: int) -> list[ListedQueue]:
-    """At most so many of the queues, by name. Those with problems are preferred, and then those with most events."""
+    """Returns up to ``most`` queues, sorted by name. Prefers queues with problems, then those with most events."""
     if len(states) <= most:
         return states
     sick = {problem.queue for problem in problems}
@@ -60,8 +60,8 @@ def foremost(states: list[ListedQueue], problems: list[Status], most: int) -> li
 
 
 def queue_row(state: ListedQueue, problems: list[Status], history: History) -> dict[str, Any]:
-    """``problems``: those of all queues, the worst first. The row's ``level`` is ``ok``, ``warning``, ``critical`` or
-    ``unknown``; its ``numbers`` are what ``COLUMNS`` names."""
+    """Returns a queue's row. ``problems``: those of all queues, the worst first. The row's ``level`` is ``ok``,
+    ``warning``, ``critical`` or ``unknown``; its ``numbers`` are what ``COLUMNS`` names."""
     figures = state.figures
     problem = next((each for each in problems if each.queue == state.queue), None)
     values = [UNKNOWN] * len(COLUMNS)
@@ -88,8 +88,8 @@ def queue_row(state: ListedQueue, problems: list[Status], history: History) -> d
 
 
 def shown_problems(problems: list[Status]) -> list[Status]:
-    """With commands as they are typed in this project. Without one, Django's settings have no module, and the
-    commands need the name of the application."""
+    """Returns the problems, with commands as they are typed in this project. Outside a Django project there is no
+    settings module, and the commands need ``--app``."""
     app = current_settings().app
 
     def shown(command: str) -> str:
@@ -101,8 +101,8 @@ def shown_problems(problems: list[Status]) -> list[Status]:
 
 
 def consumer_rows(queues: list[ListedQueue], may_see: Callable[[str], bool]) -> list[dict[str, Any]]:
-    """A row for each consumer of these queues, with the events that run, the longest first. Consumers with an event
-    that runs for too long come first. ``may_see``: whether the user may see the payloads of a queue."""
+    """Returns a row for each consumer of these queues, with the events that run, the longest first. Consumers with an
+    event that runs for too long come first. ``may_see``: whether the user may see the payloads of a queue."""
     by_consumer: defaultdict[str, list[WorkerReport]] = defaultdict(list)
     for state in queues:
         for report in state.reports:
@@ -120,7 +120,7 @@ def consumer_rows(queues: list[ListedQueue], may_see: Callable[[str], bool]) -> 
 
 
 def _running_event(its: Running, report: WorkerReport, payloads: bool) -> dict[str, Any]:
-    """Users who may not see payloads do not see the worker's words and stack either."""
+    """Describes a running event. Its progress text and stack need the permission to see ``payloads``."""
     reported = its.progress
     if reported is not None and not payloads:
         reported = structs.replace(reported, text="")

@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import PostroomError
 from postroom.operate import dead
 from postroom.operate.formatting import UNKNOWN, counted, moment, span
-from postroom.operate.history import MOST_FINISHED
+from postroom.operate.history import MAX_FINISHED
 from postroom.operate.purge import cancel, purge
 from postroom.operate.queue_names import check
 from postroom.printable import safe
@@ -32,28 +32,27 @@ log = logging.getLogger("postroom")
 
 CHART_HEIGHT: Final = 60
 WAITING: Final = 50
-"""Events that the page ``waiting`` shows of each kind."""
+"""How many ready events, and how many delayed ones, the page ``waiting`` shows."""
 SEARCHED: Final = 1_000
-"""Events of each kind that it searches."""
-MOST_LISTED: Final = 100
-"""Events of each kind that it shows of those."""
-PATIENCE: Final = 10.0
-"""Seconds that a request waits until dead letters are moved. Web servers end those that take much longer."""
-RESUMED: Final = 2.5
+"""How many of each a search on that page reads."""
+MAX_MATCHES: Final = 100
+"""How many of each a search shows."""
+MOVE_TIMEOUT: Final = 10.0
+"""Seconds that a request waits until dead letters are moved. Web servers kill much longer requests."""
+RESUME_TIMEOUT: Final = 2.5
 """Seconds that a request waits for the consumers of a queue after its pause."""
 GONE: Final = "This dead letter is gone: somebody has requeued or dropped it."
-MOST_ERRORS: Final = 200
-MOST_QUEUES: Final = 100
+MAX_ERRORS: Final = 200
+MAX_QUEUES: Final = 100
 
 
 @page()
 def overview(request: HttpRequest) -> HttpResponse:
-    """All queues and their consumers."""
     snapshot = watch().snapshot.get()
     wanted = request.GET.get("find", "").strip()
     states = snapshot.listing.queues
     matching = [state for state in states if wanted.casefold() in state.queue.casefold()]
-    listed = foremost(matching, snapshot.problems, MOST_QUEUES)
+    listed = foremost(matching, snapshot.problems, MAX_QUEUES)
     context = {
         "live": True,
         "verdict": verdict(snapshot),
@@ -62,7 +61,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "names": {state.queue for state in states},
         "find": wanted,
         "found": len(matching),
-        "many": len(states) > MOST_QUEUES,
+        "many": len(states) > MAX_QUEUES,
         "columns": COLUMNS,
         "unknown": UNKNOWN,
         "queues": [queue_row(each, snapshot.problems, watch().history) for each in listed],
@@ -75,7 +74,7 @@ def overview(request: HttpRequest) -> HttpResponse:
 
 @page("POST")
 def queue(request: HttpRequest, queue: str) -> HttpResponse:
-    """One queue. POST pauses, resumes or purges it, or stops a running event."""
+    """Shows one queue. A POST pauses, resumes or purges it, or stops a running event."""
     if request.method == "POST":
         return _change(request, queue)
     snapshot, history = watch().snapshot.get(), watch().history
@@ -125,15 +124,14 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
 def _await_consumers(broker: Broker, queue: str) -> None:
     """Waits until the queue has consumers again after a pause, so that the page does not say that there are none.
     They come within 2 seconds."""
-    until = time.monotonic() + RESUMED
+    until = time.monotonic() + RESUME_TIMEOUT
     while not broker.figures(queue).consumers and time.monotonic() < until:
         time.sleep(0.1)
 
 
 @page("POST")
 def waiting(request: HttpRequest, queue: str) -> HttpResponse:
-    """The events that wait in a queue, and those that are not due yet. POST cancels one of these, or runs it at
-    once, or all that have failed."""
+    """Lists a queue's ready and delayed events. A POST cancels an event, or retries one or all failed events now."""
     broker = watch().broker
     check(broker, queue)
     if request.method == "POST":
@@ -141,9 +139,9 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         if "retry_all" in request.POST:
             number = broker.make_due(queue, lambda message: was_rescheduled(message.headers))
             record(request, f"made {counted(number)} of {queue} due")
-        elif hurried := request.POST.get("retry"):
-            if broker.make_due(queue, lambda message: message.id == hurried):
-                record(request, f"made {safe(hurried)} of {queue} due")
+        elif retried := request.POST.get("retry"):
+            if broker.make_due(queue, lambda message: message.id == retried):
+                record(request, f"made {safe(retried)} of {queue} due")
         elif cancel(broker, queue, event):
             record(request, f"cancelled {safe(event)} of {queue}")
         watch().forget(queue)
@@ -156,8 +154,8 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
     delayed = [(due, each) for due, each in broker.peek_delayed(queue, most) if choose(each)]
     context = {
         "find": wanted,
-        "ready": [waiting_event(each, payloads) for each in ready[:MOST_LISTED]],
-        "delayed": [(span(due), waiting_event(each, payloads)) for due, each in delayed[:MOST_LISTED]],
+        "ready": [waiting_event(each, payloads) for each in ready[:MAX_MATCHES]],
+        "delayed": [(span(due), waiting_event(each, payloads)) for due, each in delayed[:MAX_MATCHES]],
         "may_retry": any(was_rescheduled(each.headers) for _, each in delayed),
         "most": most,
     }
@@ -166,12 +164,12 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
 
 @page()
 def finished(request: HttpRequest) -> HttpResponse:
-    """The attempts that have ended, of a queue, or of the events whose ids begin like this."""
+    """Lists the finished attempts of a queue, or of the events whose ids begin with ``?id``."""
     history = watch().history
     queue, event = request.GET.get("queue", ""), request.GET.get("id", "").strip()
     attempts = history.find(event) if event else history.finished(queue)
     rows = [(each, moment(each.started), span(each.seconds)) for each in attempts if queue in ("", each.queue)][
-        :MOST_FINISHED
+        :MAX_FINISHED
     ]
     context = {
         "queue": queue,
@@ -186,12 +184,12 @@ def finished(request: HttpRequest) -> HttpResponse:
 
 @page()
 def dead_letters(request: HttpRequest) -> HttpResponse:
-    """The dead letters of all queues, by error."""
+    """Lists the dead letters of all queues, grouped by error."""
     if wanted := request.GET.get("find", "").strip():
         return _search(request, wanted)
     letters = watch().dead
     groups = letters.groups(_dead_numbers())
-    rows = groups[:MOST_ERRORS]
+    rows = groups[:MAX_ERRORS]
     context = {
         "live": True,
         "rows": [(each, shown(each.latest.reason, may_see_payloads(request.user, each.queue))) for each in rows],
@@ -204,7 +202,7 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
 
 
 def _search(request: HttpRequest, text: str) -> HttpResponse:
-    """The dead letters with this text, in the queues whose payloads the user may see."""
+    """Lists the dead letters with this text, in the queues whose payloads the user may see."""
     numbers = _dead_numbers()
     visible = {queue: number for queue, number in numbers.items() if number and may_see_payloads(request.user, queue)}
     search = watch().dead.search(visible, text)
@@ -222,7 +220,7 @@ def _search(request: HttpRequest, text: str) -> HttpResponse:
 
 
 def _dead_numbers(queue: str | None = None) -> dict[str, int]:
-    """How many dead letters each queue has, or this one. Raises PostroomError if the broker does not answer."""
+    """Counts the dead letters of ``queue``, or of each queue. Raises PostroomError if the broker is unavailable."""
     snapshot = watch().snapshot.get()
     if snapshot.away:
         raise PostroomError(snapshot.away)
@@ -232,7 +230,7 @@ def _dead_numbers(queue: str | None = None) -> dict[str, int]:
 
 @page("POST")
 def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
-    """The dead letters of a queue with the same error, and one of them in full. POST requeues or drops them."""
+    """Lists a queue's dead letters with the same error, and shows one in full. A POST requeues or drops them."""
     text = problem = None
     if request.method == "POST":
         if "edit" not in request.POST:
@@ -278,17 +276,17 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
 
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
     """Requeues or drops all letters with this error, or those that are selected."""
-    fate = SweepAction.DROP if "drop" in request.POST else SweepAction.REQUEUE
+    action = SweepAction.DROP if "drop" in request.POST else SweepAction.REQUEUE
     ids = set(request.POST.getlist("id"))
-    everything = request.POST.get(fate.value) == "all"
+    everything = request.POST.get(action.value) == "all"
     same = dead.with_same_error(error)
     chooser = same if everything else lambda message: message.id in ids and same(message)
     watched = watch()
-    done = "requeued" if fate is SweepAction.REQUEUE else "dropped"
+    done = "requeued" if action is SweepAction.REQUEUE else "dropped"
 
     def sweep() -> int:
         try:
-            moved = dead.move(watched.broker, [queue], chooser, fate, lambda _: None)
+            moved = dead.move(watched.broker, [queue], chooser, action, lambda _: None)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
             log.warning("dashboard: not all dead letters of %s are %s: %s", queue, done, error)
             raise
@@ -298,14 +296,14 @@ def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpRespon
         return moved
 
     try:
-        moved = in_background(sweep).result(PATIENCE)
+        moved = in_background(sweep).result(MOVE_TIMEOUT)
     except TimeoutError:
         return redirect(f"{reverse('postroom:dead')}?continues=1")
     return redirect(f"{reverse('postroom:dead')}?{done}={moved}")
 
 
 def _done(request: HttpRequest) -> str:
-    """What the request before this one has done."""
+    """Returns the message about the preceding POST, which has redirected here."""
     for done in ("requeued", "dropped"):
         number = request.GET.get(done, "")
         if number.isdecimal() and len(number) < 10:

@@ -1,5 +1,4 @@
-"""The state of all queues. It is read once for all who look at the pages of this process, so that many viewers cause
-no more load for the broker than one."""
+"""Caches the state of all queues for this process, so that many viewers load the broker no more than one does."""
 
 import logging
 import threading
@@ -28,21 +27,21 @@ from .dead_letters import DeadLetters
 
 log = logging.getLogger("postroom")
 
-EVERY: Final = 2.0
-"""Seconds between two looks at a broker on this machine, at least."""
-EVERY_REMOTE: Final = 10.0
-"""The same for RabbitMQ, where each look costs requests."""
-PATIENCE: Final = 0.2
-"""Seconds that a page waits for a new look. Then it shows the last one."""
+REFRESH_INTERVAL: Final = 2.0
+"""The minimum of seconds between two reads of the broker's state."""
+REMOTE_REFRESH_INTERVAL: Final = 10.0
+"""The same for RabbitMQ, where each read costs requests."""
+PAGE_TIMEOUT: Final = 0.2
+"""Seconds that a page waits for a new snapshot before it shows the previous one."""
 
 
 RECENT: Final = 3
-"""Minutes in which we look whether events take longer than usual."""
+"""The number of recent minutes whose events are checked for being slower than usual."""
 
 
 class Snapshot(Struct, frozen=True):
-    """``away``: why the broker does not answer, and so ``listing`` is empty. ``problems``: the worst first, and of
-    those that are as bad, the one with most waiting events. ``at``: the local time of day."""
+    """The state of all queues. ``away``: why the broker is unavailable; then ``listing`` is empty. ``problems``:
+    sorted by severity, then by the number of waiting events. ``at``: the local time of day."""
 
     away: str
     listing: Listing
@@ -51,19 +50,17 @@ class Snapshot(Struct, frozen=True):
 
 
 class Watch:
-    """Watches the queues of ``broker``."""
-
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
         self.history = History(broker)
-        self._every = EVERY if broker.sees_inside else EVERY_REMOTE
-        self.snapshot = Refreshed(self._read, self._every, PATIENCE)
+        self._every = REFRESH_INTERVAL if broker.sees_inside else REMOTE_REFRESH_INTERVAL
+        self.snapshot = Refreshed(self._read, self._every, PAGE_TIMEOUT)
         """The state of all queues, a few seconds old at most if the broker answers in time."""
         self.dead = DeadLetters(broker)
         self._workers: Status | None = _load_workers()
 
     def forget(self, queue: str) -> None:
-        """Has everything read again, because somebody has changed this queue."""
+        """Invalidates the cache after a change to this queue."""
         self.snapshot.forget()
         self.dead.forget(queue)
 
@@ -88,7 +85,7 @@ class Watch:
         return Snapshot(away, listed, run_checks.worst_first(problems), time.strftime("%H:%M:%S"))
 
     def _slow(self, queues: list[str]) -> Iterator[Status]:
-        """Queues whose events take much longer than usual, as they do if a database or another server is slow."""
+        """Yields a warning for each queue whose events take much longer than usual, as with a slow database."""
         for queue in queues:
             recent = _time_of(self.history.last_hour(queue)[-RECENT:])
             if recent[0] and (times := slower(recent, _time_of(self.history.last_day(queue)[:-1]))):
@@ -106,7 +103,7 @@ _lock = threading.Lock()
 
 
 def watch() -> Watch:
-    """The one of this process. It begins at the first call."""
+    """Returns this process's ``Watch``, which the first call starts."""
     global _watch
     broker = runtime.broker()
     with _lock:

@@ -10,8 +10,8 @@ from postroom.runtime.runtime import override
 
 @contextmanager
 def within(options: Mapping[str, Any]) -> Iterator[None]:
-    """``options``: those of the Django command. What the verb prints goes to their ``stdout`` and ``stderr``, if they
-    are given. Its ``--broker`` does not stay in force."""
+    """Redirects a verb's output to the ``stdout`` and ``stderr`` of a Django command's ``options``, if they are
+    given. Undoes the verb's ``--app`` and ``--broker`` afterwards."""
     out, err = options.get("stdout") or sys.stdout, options.get("stderr") or sys.stderr
     with redirect_stdout(out), redirect_stderr(err):
         try:

@@ -4,5 +4,4 @@ from collections.abc import Callable
 from typing import Any
 
 payload_checks: dict[str, Callable[[Any], None]] = {}
-"""By the queue's name: raises WrongPayload if its worker could do nothing with a payload, though that has the right
-type."""
+"""Validators by queue name. Each raises WrongPayload for a payload of the right type that the worker cannot use."""

@@ -17,8 +17,8 @@ from .models import Schedule
 
 
 def queues() -> list[tuple[str, str]]:
-    """The names of all queues, also of those that only a worker declares, and of those that are gone but still have a
-    schedule."""
+    """Returns the choices: all queues, including those that only a worker declares, or that only a schedule still
+    names."""
     import_workers()
     names = {queue.name for queue in registry.queues()} | set(
         Schedule._default_manager.values_list("queue", flat=True)
@@ -28,8 +28,6 @@ def queues() -> list[tuple[str, str]]:
 
 @admin.register(Schedule)
 class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin takes no type at run time
-    """The list shows what is due, and whether anything is wrong."""
-
     list_display = ("name", "queue", "every", "timezone", "enabled", "latest", "next", "problem")
     list_filter = ("enabled", "queue")
     search_fields = ("name", "queue")
@@ -37,19 +35,18 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
     actions = ("pause", "resume", "publish_now")
 
     def formfield_for_dbfield(self, db_field: Any, request: HttpRequest, **kwargs: Any) -> Any:
-        """The queue is one of those that exist."""
+        """Offers the existing queues as choices."""
         if db_field.name == "queue":
             return forms.ChoiceField(choices=queues)
         return super().formfield_for_dbfield(db_field, request, **kwargs)
 
     @admin.action(description="Pause", permissions=["change"])
     def pause(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
-        """What is due in the meantime is not made up for."""
+        """Disables the schedules. Events that fall due during the pause are skipped."""
         schedules.update(enabled=False)
 
     @admin.action(description="Resume", permissions=["change"])
     def resume(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
-        """Ends a pause."""
         for schedule in schedules:
             schedule.enabled = True
             with self._reporting(request, schedule):
@@ -57,7 +54,6 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
 
     @admin.action(description="Publish an event now", permissions=["change"])
     def publish_now(self, request: HttpRequest, schedules: "QuerySet[Schedule]") -> None:
-        """One for each of these schedules."""
         for schedule in schedules:
             with self._reporting(request, schedule):
                 schedule.publish()
@@ -65,7 +61,7 @@ class ScheduleAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # ModelAdmin t
 
     @contextmanager
     def _reporting(self, request: HttpRequest, schedule: Schedule) -> Iterator[None]:
-        """What is wrong with one schedule stops no other."""
+        """Shows a schedule's error as a message, so that the action continues with the other schedules."""
         try:
             yield
         except PostroomError as error:

@@ -1,4 +1,4 @@
-"""A column for a moment, whatever USE_TZ says."""
+"""A datetime column that is unambiguous, whatever USE_TZ says."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -15,12 +15,12 @@ class MomentField(models.DateTimeField):  # type: ignore[type-arg]  # Django's f
     UTC. Models have local times, as usual, whose ``fold`` tells the two hours apart."""
 
     def deconstruct(self) -> Any:
-        """For migrations it is Django's field: the column is the same."""
+        """Presents this field to migrations as a DateTimeField, which has the same column."""
         name, _, args, kwargs = super().deconstruct()
         return name, "django.db.models.DateTimeField", args, kwargs
 
     def select_format(self, compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        """PostgreSQL's columns know their time zone, and would answer in the local one."""
+        """Selects UTC on PostgreSQL, which would otherwise convert to the local time zone."""
         if not settings.USE_TZ and compiler.connection.vendor == "postgresql":
             sql = f"({sql}) AT TIME ZONE 'UTC'"
         return sql, params

@@ -19,7 +19,6 @@ from .fields import MomentField
 
 
 def project_timezone() -> str:
-    """The setting ``TIME_ZONE``."""
     return settings.TIME_ZONE or "UTC"
 
 
@@ -61,12 +60,11 @@ class Schedule(models.Model):
         return str(self.name)
 
     def times(self) -> Times:
-        """When it is due. Raises DeclarationError."""
+        """Returns the times at which this schedule is due. Raises DeclarationError."""
         is_cron = len(self.every.split()) > 2
         return schedule_of(cron(self.every, self.timezone) if is_cron else self.every, self.missed)
 
     def clean(self) -> None:
-        """Raises ValidationError."""
         problems = {}
         try:
             check_timezone(self.timezone)
@@ -90,7 +88,7 @@ class Schedule(models.Model):
             raise ValidationError(problems)
 
     def check_event(self) -> None:
-        """Raises UnknownQueue, and WrongPayload."""
+        """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
         queue = registry.queue(self.queue)
         body = body_of(queue, self.payload)
         if queue.name in payload_checks:
@@ -116,5 +114,5 @@ class Schedule(models.Model):
             super().save(*args, **kwargs)
 
     def publish(self) -> str:
-        """Publishes an event now, beside its times. Returns the event's id. Raises as ``queue_json_publish``."""
+        """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""
         return queue_json_publish(self.queue, self.payload)

@@ -39,7 +39,7 @@ def live_events(context: dict[str, Any]) -> SafeString:
 
 @register.simple_tag(takes_context=True)
 def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: str) -> SafeString:
-    """How far an event is, for the user of this request. The browser keeps it up to date. Nothing if there is no
+    """Renders an event's progress for this user, which the browser keeps up to date. Renders nothing without an
     id."""
     request = _request(context, "event_progress")
     if not event_id:

@@ -16,12 +16,12 @@ PAGES: Final = (
     ("Slow queries", "slow_queries:overview", "SLOW_QUERIES_VISIBLE_TO"),
     ("Activity", "activity:report", "ACTIVITY_VISIBLE_TO"),
 )
-"""What they are called, their views, and the settings that say who may see them."""
+"""The title and view of each page, and the setting that says who may see it."""
 
 
 @register.inclusion_tag("postroom/pages.html", takes_context=True)
 def postroom_pages(context: RequestContext) -> dict[str, Any]:
-    """Those that the project has, and that this user may see."""
+    """Renders links to the pages that the project has and this user may see."""
     request = context.request
     user = getattr(request, "user", None)
     pages = []
@@ -33,8 +33,8 @@ def postroom_pages(context: RequestContext) -> dict[str, Any]:
 
 
 def _address(view: str) -> str:
-    """Empty if the project does not have this page. An app of the project may have the same namespace: then ours can
-    have another one, ``include(…, namespace="postroom_activity")``."""
+    """Returns the URL of one of our pages; empty if the project lacks it. If the project uses the same namespace
+    itself, it can include ours with a prefix: ``include(…, namespace="postroom_activity")``."""
     for name in (f"postroom_{view}", view):
         try:
             address = reverse(name)

@@ -123,7 +123,6 @@ def _add_pages(views: list[Views]) -> None:
 
 
 def _upsert(model: type[models.Model], rows: Iterable[Any], unique: list[str], changed: list[str]) -> None:
-    """Inserts the rows, and updates those that exist."""
     database = connections[router.db_for_write(model)]
     target = unique if database.features.supports_update_conflicts_with_target else None  # not on MariaDB
     model._default_manager.bulk_create(rows, update_conflicts=True, unique_fields=target, update_fields=changed)

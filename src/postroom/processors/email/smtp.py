@@ -52,7 +52,6 @@ class Session:
             self._backend.timeout = SILENCE
 
     def close(self) -> None:
-        """Ends the session and the connection, if there is one."""
         self._backend.close()
 
     def send(self, sender: str, recipients: list[str], content: bytes) -> list[str]:

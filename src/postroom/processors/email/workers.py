@@ -44,12 +44,10 @@ class MailWorker(Worker[Mail]):
     """Sends one mail after another over one connection. Each queue has its own worker, and so its own connection."""
 
     def start(self) -> None:
-        """Opens no connection yet."""
         self._backends = {"": _new_backend("")}
         self._delete_old = hourly(delete_old)
 
     def stop(self) -> None:
-        """Closes the connections."""
         for backend in self._backends.values():
             backend.close()
 

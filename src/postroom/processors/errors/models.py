@@ -30,7 +30,6 @@ class ErrorKind(models.Model):
         return ": ".join(filter(None, (" ".join(text.split()) for text in (self.title, message))))
 
     def get_absolute_url(self) -> str:
-        """Its page, without the site's address."""
         return reverse("errors:error", args=[self.kind])
 
     @property

@@ -125,15 +125,12 @@ def tags_of(event: Json) -> Json:
 
 
 def as_dict(value: Any) -> Json:
-    """The value, or an empty dict if it is something else."""
     return value if isinstance(value, dict) else {}
 
 
 def as_list(value: Any) -> list[Any]:
-    """The value, or an empty list if it is something else."""
     return value if isinstance(value, list) else []
 
 
 def dicts(value: Any) -> list[Json]:
-    """Those in this list."""
     return [each for each in as_list(value) if isinstance(each, dict)]

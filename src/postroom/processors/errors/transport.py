@@ -17,7 +17,6 @@ class QueueTransport(Transport):
     """``sentry_sdk.init(transport=QueueTransport())``. It needs no DSN, never waits, and never raises."""
 
     def capture_envelope(self, envelope: "Envelope") -> None:
-        """Collects the error, if there is one in the envelope."""
         try:
             event = envelope.get_event()
             if event is not None:

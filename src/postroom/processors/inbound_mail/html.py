@@ -103,8 +103,6 @@ def _without_comments(html: str) -> str:
 
 
 class _Reader:
-    """Builds the lines."""
-
     def __init__(self) -> None:
         self.lines: list[str] = []
         self.images: set[str] = set()

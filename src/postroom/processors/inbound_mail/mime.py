@@ -77,7 +77,6 @@ class Part:
         return binascii.a2b_qp(self.body) if encoding == "quoted-printable" else self.body
 
     def text(self) -> str:
-        """The content as text."""
         content = self.content()[:LONGEST_TEXT]
         charset = self.parameter("charset")
         if not charset and self.type == "text/html":

@@ -18,7 +18,6 @@ _EMPTY_HEADING = re.compile(r"#+[\s#]*")
 
 
 def change_blocks(markdown: MarkdownIt) -> None:
-    """Replaces rules of the parser."""
     ends = ["paragraph", "reference", "blockquote"]
     rules = markdown.block.ruler
     rules.at("table", _table, {"alt": ["paragraph", "reference"]})

@@ -33,7 +33,6 @@ _ESCAPED_NUMBER = re.compile(r"(?:^|\n)\d{1,9}\Z")  # 1986\. is no item of a lis
 
 
 def change_signs(markdown: MarkdownIt) -> None:
-    """Replaces rules of the parser."""
     rules = markdown.inline.ruler
     rules.at("escape", _escape)
     rules.at("emphasis", _emphasis)

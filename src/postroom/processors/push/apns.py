@@ -54,7 +54,6 @@ class APNs:
         self._signed = 0.0
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
-        """As ``Browsers.send``."""
         url = f"https://{HOSTS[device.kind]}/3/device/{device.address}"
         body = json.dumps(content(push), ensure_ascii=False).encode()
         fixed = {"apns-topic": self._topic, **headers(push, lifetime)}

@@ -22,8 +22,6 @@ from .signing import authorization, point, public_key
 
 
 class Browsers:
-    """Sends to browsers."""
-
     def __init__(self, client: Client) -> None:
         self._client = client
 

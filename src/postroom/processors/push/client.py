@@ -55,7 +55,6 @@ class Client:
         self._away: dict[str, float] = {}  # the same for hosts that this machine cannot reach
 
     async def close(self) -> None:
-        """Closes the connections."""
         await self._pool.aclose()
 
     async def tidy(self) -> None:

@@ -44,7 +44,6 @@ class FCM:
         self._expires = 0.0
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
-        """As ``Browsers.send``."""
         body = json.dumps({"message": message(device.address, push, lifetime)}).encode()
         started = time.time()
         token = await self._current_token()

@@ -51,14 +51,12 @@ class PushWorker(BatchWorker[DevicePush]):
     """Sends to 100 devices at the same time."""
 
     def start(self) -> None:
-        """Opens nothing yet."""
         self._loop = asyncio.Runner()
         self._services: Services | None = None
         self._outcomes: dict[str, Exception | None] = {}
         self._delete_old = hourly(delete_old)
 
     def stop(self) -> None:
-        """Closes the connections."""
         if self._services is not None:
             self._loop.run(self._services.client.close())
         self._loop.close()

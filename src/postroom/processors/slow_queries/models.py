@@ -27,5 +27,4 @@ class SlowQuery(models.Model):
         db_table = "slow_query"
 
     def get_absolute_url(self) -> str:
-        """Its page, without the site's address."""
         return reverse("slow_queries:query", args=[self.kind])

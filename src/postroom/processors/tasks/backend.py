@@ -99,7 +99,6 @@ class PostroomBackend(BaseTaskBackend):
         return load(row)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Mistakes in TASKS."""
         where = f"TASKS[{self.alias!r}]"
         return [Error(f"{where} {what}", hint, where, "postroom.E006") for what, hint in self._mistakes()]
 

@@ -22,7 +22,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The verb. Everything after it belongs to the verb."""
         parser.add_argument("verb", metavar="VERB")
         parser.add_argument("words", nargs=argparse.REMAINDER, metavar="…", help="the verb's own arguments")
 
@@ -43,7 +42,7 @@ class Command(BaseCommand):
 
 
 def _without_options_of_django(words: list[str]) -> list[str]:
-    """Django has obeyed them already, wherever they stand: ``--settings``, for example."""
+    """Removes Django's own options, such as ``--settings``, which Django has already applied."""
     if "-h" in words or "--help" in words:
         return words  # the help that is wanted is the verb's
     parser = BaseCommand().create_parser("manage.py", "postroom")

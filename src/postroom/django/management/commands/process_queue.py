@@ -11,25 +11,23 @@ from postroom.django.management.light import become
 
 
 class Command(BaseCommand):
-    """Replaces this process by a consumer."""
+    """Replaces this process by a consumer, so ``handle`` never returns."""
 
     help = process_queue.__doc__ or ""
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The arguments of ``postroom process_queue``."""
         add_broker_argument(parser)
         process_queue.add_arguments(parser)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Never returns."""
         of_django = vars(BaseCommand().create_parser("manage.py", "process_queue").parse_args([]))
         own = {name: value for name, value in options.items() if name not in of_django}
         become("process_queue", [word for name, value in own.items() for word in _words(name, value)])
 
 
 def _words(name: str, value: Any) -> Iterator[str]:
-    """The flag as the user typed it."""
+    """Yields an option as the user typed it."""
     flag = f"--{name.replace('_', '-')}"
     if value is True:
         yield flag

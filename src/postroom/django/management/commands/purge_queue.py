@@ -16,13 +16,10 @@ from postroom.settings import DJANGO
 
 
 class Command(BaseCommand):
-    """Deletes the waiting events of a queue."""
-
     help = purge_queue.__doc__ or ""
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The arguments of ``postroom purge_queue``."""
         add_broker_argument(parser)
         purge_queue.add_arguments(parser)
 

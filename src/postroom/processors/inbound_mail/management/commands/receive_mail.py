@@ -18,7 +18,6 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """The envelope."""
         parser.add_argument("recipient", help="the address that the mail is for")
         parser.add_argument(
             "--sender", required=True, help="the envelope's sender; empty if a program wrote the mail"
