@@ -115,7 +115,6 @@ def _after(held: frozenset[str]) -> None:
 
 
 def close_or_warn(alias: str, close: Callable[[], None]) -> None:
-    """Closes a database connection, and logs errors."""
     try:
         close()
     except Error as error:

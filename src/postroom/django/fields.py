@@ -1,5 +1,3 @@
-"""Fields of our tables."""
-
 from typing import Any
 
 from django.db import models

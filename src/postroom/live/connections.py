@@ -22,8 +22,6 @@ clients is in memory only once."""
 
 
 class Kind(enum.IntEnum):
-    """How a client is connected."""
-
     SOCKET = 0
     STREAM = 1  # of server-sent events, in HTTP's chunks
     PLAIN_STREAM = 2  # the same over HTTP/1.0, as nginx speaks it by default

@@ -78,7 +78,6 @@ class Plan(Programs):
         return ["worker", "queues", *(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
 
     def results(self) -> str:
-        """The folder for the results of the checks."""
         return f"/var/lib/{self.name}"
 
     def within(self, *folders: str) -> bool:

@@ -202,7 +202,6 @@ class _Followed(Generic[T]):
         self._latest: dict[tuple[str, int], str] = {}  # the id of each consumer's latest record
 
     async def run(self) -> None:
-        """Reads until it is cancelled."""
         while True:
             try:
                 await self._follow()

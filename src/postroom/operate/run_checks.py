@@ -161,7 +161,6 @@ def problems(listed: Listing, bounds_of: BoundsOf) -> list[Status]:
 
 
 def declared_bounds(queue: str) -> Bounds:
-    """The bounds that ``assign_queue`` gives, or the defaults."""
     assignment = registry.assignments().get(queue)
     return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
 

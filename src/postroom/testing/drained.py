@@ -1,5 +1,3 @@
-"""The result of a drain."""
-
 from msgspec import Struct
 
 

@@ -1,5 +1,3 @@
-"""The schedules in Django's admin."""
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

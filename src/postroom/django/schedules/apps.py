@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from django.apps import AppConfig
 
 from postroom.runtime.runtime import current

@@ -11,8 +11,6 @@ from .models import Schedule
 
 
 class StoredSchedules(Extension):
-    """Installed with the app ``postroom.django.schedules``."""
-
     def schedules(self) -> list[PlannedSchedule]:
         try:
             return [_planned(schedule) for schedule in Schedule._default_manager.all()]

@@ -1,5 +1,3 @@
-"""The schedules."""
-
 from datetime import UTC, datetime
 from typing import Any
 

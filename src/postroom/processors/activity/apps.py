@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from postroom.processors import config
 
 

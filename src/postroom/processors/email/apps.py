@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from postroom.processors import config
 
 from . import checks  # noqa: F401 - registers the system check

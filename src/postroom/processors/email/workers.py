@@ -1,5 +1,3 @@
-"""Sends the mails."""
-
 import logging
 import threading
 import time

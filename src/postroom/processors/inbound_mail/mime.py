@@ -70,7 +70,6 @@ class Part:
         return readable(value)
 
     def content(self) -> bytes:
-        """The decoded content."""
         encoding = self.headers.get("content-transfer-encoding", "").strip().lower()
         if encoding == "base64":
             return _base64(self.body)

@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from importlib.util import find_spec
 from typing import Any
 

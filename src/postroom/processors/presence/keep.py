@@ -1,5 +1,3 @@
-"""Forgetting a user."""
-
 from typing import Any
 
 from django.db import transaction

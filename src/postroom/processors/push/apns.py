@@ -37,8 +37,6 @@ two of them."""
 
 
 class APNs:
-    """Sends to apps on Apple devices."""
-
     def __init__(self, client: Client) -> None:
         """Raises Refused if a setting is missing or wrong."""
         self._client = client

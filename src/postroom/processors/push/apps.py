@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from django.contrib.auth.signals import user_logged_out
 
 from postroom.processors import config

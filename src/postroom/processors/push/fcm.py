@@ -22,8 +22,6 @@ SCOPE = "https://www.googleapis.com/auth/firebase.messaging"
 
 
 class FCM:
-    """Sends to apps that use Firebase."""
-
     def __init__(self, client: Client) -> None:
         """Raises Refused if the service account is missing or wrong."""
         self._client = client

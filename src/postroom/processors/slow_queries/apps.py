@@ -1,5 +1,3 @@
-"""The installed app."""
-
 from typing import Any
 
 from django.db.backends.signals import connection_created

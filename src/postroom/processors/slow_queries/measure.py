@@ -74,7 +74,6 @@ class Queries:
         return self.shapes[shape]
 
     def slow_or_repeated(self) -> list[Measured]:
-        """What is reported at the end of the request."""
         repeated = [run for run in self.shapes.values() if run.times >= REPEATS]
         for run in repeated:
             run.at = time.time()

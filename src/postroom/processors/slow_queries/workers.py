@@ -1,5 +1,3 @@
-"""Keeps the table."""
-
 import hashlib
 import re
 from collections import defaultdict

@@ -128,7 +128,6 @@ class EagerBackend(ImmediateBackend):
     def enqueue(
         self, task: "Task[Any, Any]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "TaskResult[Any, Any]":
-        """Returns the result of the task, which has ended."""
         run: Any = super().enqueue
         result: TaskResult[Any, Any] = copy_context().run(run, task, args, kwargs)
         return result

@@ -1,5 +1,3 @@
-"""The results of tasks."""
-
 from django.db import models
 
 

@@ -112,5 +112,4 @@ def error_of(error: BaseException) -> TaskError:
 
 
 def delete_old() -> None:
-    """Deletes results that have been kept long enough."""
     StoredResult._default_manager.filter(expires_at__lt=timezone.now()).delete()

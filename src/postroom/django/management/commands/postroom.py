@@ -1,5 +1,3 @@
-"""``manage.py postroom VERB``."""
-
 import argparse
 import sys
 from typing import Any

@@ -1,5 +1,3 @@
-"""``manage.py process_queue``."""
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,5 +1,3 @@
-"""``manage.py purge_queue``."""
-
 import sys
 from argparse import Namespace
 from typing import Any

@@ -1,5 +1,3 @@
-"""``manage.py mail_server``."""
-
 import asyncio
 import signal
 from typing import Any

@@ -1,5 +1,3 @@
-"""``manage.py receive_mail``."""
-
 import sys
 from typing import Any
 
