@@ -317,8 +317,8 @@ class Session(ABC):
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
-        """Returns events that have not started to their places in the queue. If the broker allows it, this does not
-        count as a return. Does not wait for the broker."""
+        """Requeues events that have not started, at their original positions. If the broker allows it, this does not
+        increase ``Delivery.returns``. Does not wait for the broker."""
 
     @property
     def in_hand_limit(self) -> InHandLimit | None:
@@ -378,7 +378,8 @@ class Transactions(Protocol):
         tables."""
 
     def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
-        """Cancels the event when the transaction commits. Returns False if the request belongs in the outbox."""
+        """Cancels the event as part of the open transaction. Returns False if this connection cannot write to the
+        broker's tables; the caller must then store the cancellation in the outbox."""
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
         """Returns whether ``insert`` would write to the broker on this connection."""

@@ -269,8 +269,8 @@ class ExecutorPool:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
-        """Feeds those of the queues that have moved to another pool. Their events that just ended in this pool may
-        have been blocking others through the queue's limits."""
+        """For each queue with limits that has moved to another pool, lets that pool start its waiting events. The
+        events that have just ended here counted against those limits."""
         for queue in queues:
             if queue.throttling is not None and queue.feed != self.feed:
                 queue.feed()

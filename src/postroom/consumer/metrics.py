@@ -37,8 +37,8 @@ WARN_AFTER: Final = 600.0  # seconds without a successful append before a warnin
 
 
 class Metrics:
-    """The metrics collected since the last append. Updates must be cheap, so they are made once for each report of an
-    executor, not for each event."""
+    """The metrics that have not yet been written to the broker's streams. To keep updates cheap, they are made once
+    for each group of outcomes that an executor reports, not for each event."""
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)

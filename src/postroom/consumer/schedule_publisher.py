@@ -145,7 +145,8 @@ class ScheduledQueue:
             await self._append(Record(Kind.BEGIN, self._name, _now()))
 
     async def _turn(self) -> None:
-        """Sleeps until the next due time, then takes over abandoned claims and claims the events that are due."""
+        """Sleeps until the schedule is next due. Then tries to publish the events that another consumer claimed but
+        never finished, and those that are due now. Only the consumer whose claim comes first publishes them."""
         agreement = self._agreement
         assert agreement.covered is not None
         standby = 0.0 if agreement.latest == self._own else STANDBY

@@ -35,7 +35,7 @@ class Watchdog:
         self._checked = time.monotonic()
 
     async def run(self) -> None:
-        """Checks all queues periodically, until the task is cancelled."""
+        """Checks periodically whether a queue has events that do not reach this consumer. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
             for queue in list(self._queues.values()):  # a reload may add to them meanwhile

@@ -167,7 +167,7 @@ class Stop(Struct, tag=9, array_like=True):
 
 
 class GaveBack(Struct, tag=10, array_like=True):
-    """Up, after Stop or Recall: these events have not started, and the executor has discarded them."""
+    """The executor's answer to ``Stop`` or ``Recall``: it has not started these events and will not run them."""
 
     places: list[int]
 

@@ -54,7 +54,7 @@ class Slot:
 
     @property
     def place(self) -> int:
-        """The place of the slot's event on the scoreboard, or 0 if the slot is idle."""
+        """The index of this slot's event in ``Scoreboard.states``, or 0 if the slot has no event."""
         return self._scoreboard.occupant(self._slot)[0]
 
     def vacate(self) -> None:

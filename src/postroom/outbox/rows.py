@@ -19,8 +19,9 @@ MAX_INSERT_BYTES = 1 << 20
 
 
 class Meta(Struct, omit_defaults=True):
-    """A row's column ``meta``. ``due`` is in seconds since the epoch, and 0 means at once. With ``cancel``, the row
-    cancels the event ``id`` instead of publishing it, and with ``running`` even if it has started."""
+    """The contents of an outbox row's column ``meta``. ``due`` is in seconds since the epoch, and 0 means at once. If
+    ``cancel`` is true, the row cancels the event ``id`` instead of publishing it. If ``running`` is true too, it
+    cancels the event even if it has started."""
 
     id: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
     headers: Headers = {}

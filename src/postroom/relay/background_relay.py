@@ -203,7 +203,8 @@ class BackgroundRelay:
             return None
 
     def _publish(self, place: OutboxQueue, databases: dict[str, Database]) -> bool:
-        """Publishes one window of a queue's rows. Returns whether the queue needs another drain."""
+        """Publishes one batch of a queue's oldest outbox rows. Returns whether to call it again, because more rows
+        are likely to wait or a failure should be retried."""
         name, queue = place
         try:
             if name not in databases:

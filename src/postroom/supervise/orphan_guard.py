@@ -20,8 +20,8 @@ exit 0
 
 
 def guard(group: int, grace: float) -> "subprocess.Popen[bytes]":
-    """Starts the guard for a process group. ``grace`` is the seconds from SIGTERM to SIGKILL. Once the group has
-    exited, dismiss the guard by passing a line to ``communicate``."""
+    """Starts a process that terminates the process group if the supervisor dies: with SIGTERM, and with SIGKILL
+    ``grace`` seconds later. Once the group has exited, end it by passing a line to its ``communicate``."""
     return subprocess.Popen(
         ["/bin/sh", "-c", _SCRIPT, "postroom-guard", str(group), str(max(1, round(grace)))],
         stdin=subprocess.PIPE,

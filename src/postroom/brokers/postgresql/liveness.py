@@ -6,8 +6,8 @@ is only the lease.
 
 The server cannot tell a consumer that was killed from one that is about to reconnect. So when a connection ends, only
 ordinary events are released at once. Those of ordered and limited queues stay with the session for
-``RECONNECT_GRACE``. A consumer that reconnects registers a new session, which adopts whatever the previous one still
-holds.
+``epoch.RECONNECT_GRACE``. A consumer that reconnects registers a new session, which adopts whatever the previous one
+still holds.
 """
 
 from collections.abc import Collection

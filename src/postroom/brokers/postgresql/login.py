@@ -24,8 +24,8 @@ class Login:
         self._current_url = current_url
 
     def connect(self, connect: Callable[..., _T]) -> _T:
-        """Calls ``connect`` with ``user`` and ``password``. If the server refuses them and newer ones exist, tries
-        once more. Exceptions propagate."""
+        """Calls ``connect`` with the credentials as keyword arguments. If the server refuses them, asks the
+        application for its current ones, and tries once more if they differ. Exceptions propagate."""
         tried = self._url
         try:
             return connect(**self._credentials(tried))

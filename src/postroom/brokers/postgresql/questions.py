@@ -23,7 +23,7 @@ _FORGET: Final = f"DELETE FROM postroom.questions WHERE session = ANY ($1) AND (
 
 
 def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
-    """Implements ``Broker.ask`` for these sessions, and polls for their answers."""
+    """Implements ``Broker.ask``: sends the question to these sessions, and polls for their answers."""
     asker = secrets.token_hex(8)
     until = time.monotonic() + seconds
     words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)

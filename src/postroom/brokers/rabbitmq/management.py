@@ -76,7 +76,8 @@ class Management:
         return {name.removeprefix(marker("")) for name in self.rows("exchanges") if name.startswith(marker(""))}
 
     def rows(self, kind: str, columns: str = "name") -> dict[str, dict[str, Any]]:
-        """Returns this namespace's ``queues`` or ``exchanges`` (``kind``), by short name. Raises BrokerError."""
+        """Returns the management API's ``columns`` for each queue or exchange of this namespace, keyed by its name
+        without the namespace's prefix. ``kind`` is ``queues`` or ``exchanges``. Raises BrokerError."""
         rows = self._get(f"/api/{kind}/{self._vhost}?columns={columns}")
         named = {self.names.short(str(row.get("name"))): row for row in (rows if isinstance(rows, list) else [])}
         return {name: row for name, row in named.items() if name is not None}

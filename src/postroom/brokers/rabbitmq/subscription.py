@@ -401,7 +401,8 @@ class Subscription:
             return  # the channel is closed anyway
 
     async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Cancels the AMQP consumer, and waits until the listener has replaced the suspects that arrived late."""
+        """Cancels the AMQP consumer. Then waits until each suspect that was delivered after unsubscribing has been
+        republished as a copy and acknowledged, so that closing the channel does not redeliver it."""
         self.wanted = None
         if consumer is not None:
             await self._cancel(consumer)  # see Channel.close

@@ -77,7 +77,7 @@ class SessionThread(ABC):
 
     @abstractmethod
     def _next_work(self) -> float:
-        """Returns when work is due even without a command, by ``time.monotonic``."""
+        """Returns the ``time.monotonic`` time at which the thread must next do work, even if no command arrives."""
 
     @abstractmethod
     def _sleep(self, seconds: float) -> None:
