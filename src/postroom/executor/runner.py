@@ -121,7 +121,8 @@ class QueueRunner:
             )
         if self.kind == WorkerKind.BATCH and h.awaits_result(headers):
             raise Unsupported(
-                f"queue {self.name!r} has a batch worker, which returns no results; publish to it instead"
+                f"queue {self.name!r} has a batch worker, which returns no results for requests or steps; "
+                "publish to it instead"
             )
 
     def decode(self, body: bytes, headers: Headers) -> Any:
