@@ -17,8 +17,8 @@ from .settings import take_settings
 
 
 def import_workers() -> None:
-    """Imports ``workers`` of every installed app. Only processes that consume need it, and those that publish to a
-    queue by a name that only a worker declares. Exceptions of the import pass through."""
+    """Imports ``workers`` of every installed app, and lets their exceptions through. Only consumers need that, and
+    processes that publish to a queue which only a worker declares."""
     _import("workers")
 
 
@@ -53,7 +53,7 @@ class PostroomConfig(AppConfig):
             current().registry.collect_errors()  # before the models, because they may import queues
 
     def ready(self) -> None:
-        """Raises SettingsError. Exceptions of a ``queues.py`` pass through."""
+        """Applies the settings and imports the queues. Raises SettingsError, and whatever a ``queues.py`` raises."""
         from . import checks  # noqa: F401 - registers the system checks
 
         take_settings(DjangoDatabase())

@@ -172,8 +172,8 @@ def make_tables(using: str, **kwargs: Any) -> None:
 
 
 def _is_test_database(using: str) -> bool:
-    """Whether a test runner is running, and has made this database or cloned it. Another name alone proves nothing:
-    scripts for tenants change it too."""
+    """Returns whether a running test runner has created or cloned this database. A changed name alone does not prove
+    that, because multi-tenant scripts change it too."""
     database = connections[using].settings_dict
     name, configured = str(database["NAME"]), _names.get(using)
     if not in_a_test() or configured is None or name == configured:

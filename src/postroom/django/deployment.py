@@ -42,7 +42,7 @@ def _name(folder: Path) -> str:
 
 
 def _written() -> list[str]:
-    """The folders of the project's SQLite databases, and MEDIA_ROOT."""
+    """Returns the folders in which the project writes: those of its SQLite databases, and MEDIA_ROOT."""
     databases = django_settings.DATABASES.values()
     files = [database["NAME"] for database in databases if database.get("ENGINE", "").endswith("sqlite3")]
     folders = [Path(file).absolute().parent for file in files if file and ":memory:" not in str(file)]

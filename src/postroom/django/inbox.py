@@ -121,7 +121,7 @@ class Inbox:
             )
 
     def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
-        """See ``runtime.database.Inbox``. A concurrent duplicate waits until the first one has ended. If it waits too
+        """Calls ``do`` in a transaction that records the ids. A concurrent duplicate waits for it. If that takes too
         long, or the transaction must run again, raises Retry, which costs no attempt."""
         begun = False
 

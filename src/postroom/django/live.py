@@ -41,7 +41,7 @@ log = logging.getLogger("postroom")
 
 
 class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
-    """For MIDDLEWARE, after AuthenticationMiddleware."""
+    """The middleware for live events. It must come after AuthenticationMiddleware."""
 
     async def __acall__(self, request: HttpRequest) -> HttpResponse:
         """Calls ``process_response`` without the usual switch to a thread, because it never blocks."""
@@ -82,7 +82,7 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
 
 
 def live_url() -> str:
-    """The setting LIVE_URL. If it is relative, such as ``live/``, it is below the path of this site."""
+    """Returns the setting LIVE_URL. A relative URL, such as ``live/``, is resolved against the site's prefix."""
     url = settings().live_url
     return url if url.startswith(("/", ":")) or "://" in url else f"{get_script_prefix()}{url}"
 
@@ -103,7 +103,7 @@ def new_token(request: HttpRequest) -> str:
 
 
 def user_of(request: HttpRequest) -> str:
-    """The id of the user; empty for somebody who is not logged in."""
+    """Returns the user's id; empty for an anonymous user."""
     user = getattr(request, "user", None)
     return str(user.pk) if user is not None and user.is_authenticated else ""
 
@@ -115,7 +115,7 @@ def session_of(request: HttpRequest) -> str:
 
 
 def audiences() -> Callable[[HttpRequest], Iterable[str]]:
-    """The function of the setting LIVE_AUDIENCES. Raises SettingsError."""
+    """Returns the function that the setting LIVE_AUDIENCES names. Raises SettingsError."""
     if settings().live_audiences is None:
         raise SettingsError(
             'set LIVE_AUDIENCES in POSTROOM, such as "shop.live.audiences": a function that gets the request and'
@@ -125,12 +125,12 @@ def audiences() -> Callable[[HttpRequest], Iterable[str]]:
 
 
 def queues() -> Callable[[HttpRequest], Iterable[Queue[Any] | str]]:
-    """The function of the setting LIVE_QUEUES; by default browsers may publish to no queue. Raises SettingsError."""
+    """Returns the function that LIVE_QUEUES names. By default browsers may publish nowhere. Raises SettingsError."""
     return (lambda _: ()) if settings().live_queues is None else _function("live_queues")
 
 
 def _function(setting: str) -> Callable[[HttpRequest], Iterable[Any]]:
-    """The function that this setting names. Raises SettingsError."""
+    """Imports the function that this setting names. Raises SettingsError."""
     path = getattr(settings(), setting)
     try:
         return import_string(path)  # type: ignore[no-any-return]

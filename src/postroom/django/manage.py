@@ -29,7 +29,7 @@ repeats = False
 
 
 def words() -> list[str]:
-    """The command line: program, command, arguments. Empty if no command runs, as in a web server or an executor."""
+    """Returns the running management command's argv. Empty if there is none, as in a web server or an executor."""
     management = sys.modules.get("django.core.management")
     if management is None:
         return []
@@ -67,7 +67,7 @@ def started_by() -> list[str]:
 
 
 def _typed() -> list[str]:
-    """The command line without Python and its options. A script's path is absolute."""
+    """Returns the command line without Python and its options. A script's path is absolute."""
     main = sys.modules["__main__"]
     spec = main.__spec__
     if spec is not None and spec.name != "__main__":  # which is a folder or an archive
@@ -82,8 +82,8 @@ def _typed() -> list[str]:
 
 
 def repeat() -> bool:
-    """Runs the program that was remembered, which sets up Django. False if there is none. Its exceptions pass
-    through."""
+    """Runs the command line that ``remember`` has stored, which sets up Django. Returns False if there is none. The
+    program's exceptions pass through."""
     global repeats
     remembered = os.environ.pop(VARIABLE, None)  # what this process starts may belong to another project
     if remembered is None:

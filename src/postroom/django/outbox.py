@@ -32,7 +32,7 @@ VENDORS = ("postgresql", "mysql", "sqlite")
 
 
 def databases() -> list[Source]:
-    """The project's databases that have an outbox, according to its routers."""
+    """Returns the project's databases that have an outbox, according to its routers."""
     of_broker = database_broker.alias()
     return [
         Source(alias, partial(opened, alias), alias != of_broker, f"manage.py migrate --database {alias}")
@@ -112,7 +112,7 @@ def _read_only_for_now(using: str | None) -> Any:
 
 
 def _with_transactions(using: str | None) -> list[Any]:
-    """This thread's connections that are in a transaction, the preferred one first."""
+    """Returns this thread's connections that are in a transaction, the preferred one first."""
     if using is not None and using not in connections:
         raise PostroomError(f"using={using!r} names no database of DATABASES; there are {', '.join(connections)}")
     used = connections.all(initialized_only=True)
@@ -228,8 +228,8 @@ def _refuse_lost_log(alias: str) -> None:
 
 
 class _Written(threading.local):
-    """Databases and queues for which this thread has written rows, and whose commit was not reported yet. It may have
-    been a rollback too."""
+    """The databases and queues for which this thread has written outbox rows, and has not yet seen a commit. The
+    transaction may have been rolled back."""
 
     def __init__(self) -> None:
         self.places: set[tuple[str, str]] = set()
@@ -270,7 +270,7 @@ _one_at_a_time = threading.RLock()
 
 
 def on_this_connection(alias: str) -> Database:
-    """The outbox on the connection of the calling thread. It must be connected, and stays so."""
+    """Returns the outbox on the calling thread's connection, which must be open and is not closed afterwards."""
     connection = connections[alias]
     return Database(alias, connection.connection, _driver_dialect(connection), lambda: None)
 
@@ -297,7 +297,7 @@ def opened(alias: str) -> Database:
 
 
 def is_missing(alias: str) -> bool:
-    """Whether it is an SQLite file that does not exist. Connecting would create it."""
+    """Returns whether the database is an SQLite file that does not exist. Connecting would create it."""
     connection: Any = connections[alias]
     file = str(connection.settings_dict["NAME"])
     in_a_file = connection.vendor == "sqlite" and not connection.is_in_memory_db() and not file.startswith("file:")

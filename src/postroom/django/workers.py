@@ -1,4 +1,4 @@
-"""Imported with the workers of the other apps. Users hear what became of the events that their browsers publish."""
+"""Tells users the outcomes of the events that their browsers publish. Imported with the other apps' workers."""
 
 from django.db import transaction
 

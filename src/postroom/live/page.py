@@ -1,4 +1,4 @@
-"""What a page needs to receive live events from where its data end: a position in the stream, and a token."""
+"""What a page needs in order to receive live events without a gap: a position in the stream, and a token."""
 
 import logging
 import time
@@ -17,7 +17,7 @@ from .window import position_of
 
 FRESH: Final = 1.0  # seconds
 USABLE: Final = 5.0
-"""Seconds. An older position is right too, but then the page gets more events again that it has already."""
+"""Seconds for which a cached position is used. An older one is correct too, but replays more events to the page."""
 WAIT: Final = 1.0
 """Seconds that a page waits for the broker at most."""
 
@@ -29,11 +29,10 @@ _refreshing = False
 
 
 def position() -> str:
-    """The position of the stream's latest event, or of one a few seconds before. Take it before you read the page's
-    data from the database: then no event can be missing between the two.
+    """Returns the position of the stream's latest event, or of one a few seconds before. Take it before you read the
+    page's data from the database: then no event can be missing between the two.
 
-    It takes some milliseconds, but seldom: the answer is kept for a moment.
-    """
+    Asking the broker takes some milliseconds, so the answer is cached briefly."""
     global _latest, _refreshing
     value, taken = _latest
     age = time.monotonic() - taken

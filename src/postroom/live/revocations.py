@@ -21,7 +21,7 @@ READ_WITHIN: Final = 60.0
 """Seconds allowed for reading the revocations of the last hour."""
 
 Revoked = str | tuple[str, str]
-"""Whose tokens are void: those of a user, or of one session of a user."""
+"""The subject of a revocation: a user, or one session of a user."""
 
 
 class Revocations:
@@ -73,9 +73,8 @@ class Revocations:
                 self._changed()
 
     def _add(self, entries: Sequence[Entry]) -> None:
-        """Makes the tokens void that were issued before a revocation was appended. That moment is in the entry, so
-        every server refuses the same tokens, whenever it has started. Of an entry that is there twice, the first one
-        counts."""
+        """Applies revocations. Each invalidates the tokens issued before the time in its entry, so all servers refuse
+        the same tokens, whenever they started. Duplicate entries are ignored."""
         for entry in entries:
             appended = entry.message.published
             if self._known.setdefault(entry.message.id, appended) != appended:

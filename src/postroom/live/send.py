@@ -12,7 +12,7 @@ from postroom.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"
-"""Which tokens are void. An entry names a user, or a session: a pair of the user and the session's name."""
+"""The stream of revocations. An entry names a user, or a session as a pair of the user and the session's name."""
 
 TO: Final = "postroom-to"
 """The header that names the audiences, with spaces between them."""

@@ -311,9 +311,8 @@ class LiveServer:
         return response
 
     async def _receive(self, response: web.WebSocketResponse, client: Client) -> bool:
-        """Publishes what the client sends, one event after the other, and answers each. Returns when the client has
-        closed the connection, or sent what it should not. True if it floods us: pings are answered at once, so many
-        of them would keep everybody else waiting."""
+        """Publishes the client's events one by one, and answers each. Returns when the client closes the connection
+        or breaks the protocol. Returns True for a flood of pings, which would keep all other clients waiting."""
         last, rapid = 0.0, 0
         async for received in response:
             if received.type is WSMsgType.TEXT and client.claims.queues:
@@ -394,8 +393,8 @@ class LiveServer:
             self._clients.remove(client)
 
     async def _catch_up(self, client: Client, position: str) -> None:
-        """Sends what the client has missed, as fast as it reads, and then lets it listen. A client that asks for much
-        and reads nothing costs little memory."""
+        """Sends the events that the client has missed, as fast as it reads, and then subscribes it. So a client that
+        asks for much and reads nothing costs little memory."""
         kind, transport = client.kind, client.transport
         while missed := await self._missed(position, client.claims.audiences):
             if client.closed.done():
@@ -458,8 +457,8 @@ async def _body(request: web.BaseRequest) -> bytes:
 
 
 def _listen(host: str, port: int) -> list[socket.socket]:
-    """The sockets for this host name, with small buffers for each connection: clients send next to nothing, and what
-    one does not read should not fill the system's memory. Raises OSError."""
+    """Opens the listening sockets for this host name. Connections get small buffers: clients send little, and unread
+    data must not fill the kernel's memory. Raises OSError."""
     listening = []
     for family, _, _, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE):
         listening.append(socket.create_server(address[:2], family=family, backlog=4096))

@@ -22,7 +22,7 @@ from .send import check_audiences
 
 COOKIE: Final = "postroom_live"
 LIFETIME: Final = 3600.0
-"""Seconds. Then the connection is closed, and the page fetches a new token."""
+"""Seconds for which a token is valid. Then the connection is closed, and the page fetches a new token."""
 MAX_TOKEN_LENGTH: Final = 3900
 MAX_JSON: Final = 65_536
 

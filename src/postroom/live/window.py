@@ -28,8 +28,8 @@ AT_ONCE: Final = 64_000
 
 
 class StreamEvent(Struct, frozen=True, eq=False, gc=False):
-    """One event for browsers. ``position`` is what a client that has it sends to get what comes after it; ``data`` is
-    its JSON on one line."""
+    """One event for browsers. A client sends its ``position`` to resume after it. ``data`` is its JSON on one
+    line."""
 
     offset: int
     position: str
@@ -87,10 +87,9 @@ class Window:
         return event
 
     def since(self, position: str, audiences: Iterable[str]) -> list[StreamEvent] | None:
-        """The next events for these audiences after ``position``, in order; empty if there are none. None if what
-        comes after it is not here any more, or never was. Of events with the same key and audiences only the latest
-        is among them. They are about ``AT_ONCE`` bytes at most: ask again from the position of the last one. Raises
-        Ahead."""
+        """Returns the next events for these audiences after ``position``, in order, or None if that position has left
+        the window or is unknown. Of events with the same key and audiences, only the latest is included. The result
+        has about ``AT_ONCE`` bytes at most: ask again from its last position. Raises Ahead."""
         number, _, _ = position.partition("-")
         if not number.isdecimal() or len(number) > 19:
             return None

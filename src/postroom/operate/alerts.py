@@ -1,9 +1,8 @@
-"""Notifies people, by mail or webhook, when a queue stands still or has new dead letters.
+"""Sends alerts, by email or webhook, when a queue stalls or has new dead letters.
 
-This does not use the queues, because they may be what is broken. Every consumer runs it, and one of them looks at all
-queues each minute. They agree on it by a ``shared_log``: each look appends a record with the next number, and of
-records with the same number the first is valid. A record has all open incidents, so that none is reported twice.
-"""
+This does not use the queues, because they may be what is broken. Every consumer runs it, and one of them checks all
+queues each minute. They agree on it by a ``shared_log``: each check appends a record with the next number, and of
+records with the same number the first is valid. A record has all open incidents, so that none is reported twice."""
 
 import asyncio
 import json

@@ -125,7 +125,7 @@ def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progre
 
 
 def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Progress) -> tuple[list[Letter], int]:
-    """The latest ``limit`` of the chosen letters, oldest first, and the number of all chosen letters."""
+    """Returns the latest ``limit`` of the chosen letters, oldest first, and the number of all chosen letters."""
     letters: deque[Letter] = deque(maxlen=limit)
     count = 0
 
@@ -186,7 +186,7 @@ def queues_with_letters(broker: Broker) -> list[str]:
 
 @lru_cache(1000)
 def error_of(reason: str) -> str:
-    """The id of an error. It does not depend on numbers and quoted texts."""
+    """Returns the id by which errors are grouped. It ignores numbers and quoted texts."""
     return sha256(_VARIABLE.sub("…", reason).encode(errors="replace")).hexdigest()[:16]
 
 

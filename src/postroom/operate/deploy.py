@@ -44,7 +44,7 @@ class Programs(Struct, kw_only=True):
 
 
 class Plan(Programs):
-    """What all files need. Paths are absolute.
+    """The facts from which all deployment files are generated. Paths are absolute.
 
     ``name``: the beginning of all names, so that several applications can run on one server. ``user``: the owner of
     the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
@@ -74,14 +74,14 @@ class Plan(Programs):
         return {name: (what, command) for name, (what, command) in services.items() if command}
 
     def checks(self) -> list[str]:
-        """The arguments of ``check`` that must run regularly."""
+        """Returns the arguments of ``check`` that must run regularly."""
         return ["worker", "queues", *(["outbox"] if self.outbox else []), *(["live"] if self.live else [])]
 
     def results(self) -> str:
         return f"/var/lib/{self.name}"
 
     def within(self, *folders: str) -> bool:
-        """Whether the commands need anything from these folders."""
+        """Returns whether the commands need any path inside these folders."""
         path = self.environment.get("PYTHONPATH", "").split(os.pathsep)
         needed = [*self.command, self.directory, *self.written, sys.base_prefix, *filter(None, path)]
         return any(Path(each).is_relative_to(folder) for each in needed for folder in folders)
@@ -150,7 +150,7 @@ def _refuse_secrets(current: Settings) -> None:
 
 
 def _environment(current: Settings) -> dict[str, str]:
-    """The settings that come from a flag or the environment. The application sets the others itself."""
+    """Returns environment variables for the settings that come from a flag or from the environment."""
     environment = {}
     live = ("live_url", "live_audiences", "live_queues")
     for name in ("broker", "namespace", "secrets", "publish_timeout", "management", "outbox", *live):

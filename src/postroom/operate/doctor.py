@@ -194,7 +194,7 @@ def queues(broker: Broker) -> Iterator[Finding]:
 
 
 def _declared(state: ListedQueue) -> Iterator[Finding]:
-    """What is wrong with the declaration of a queue."""
+    """Yields the problems in the declaration of a queue."""
     name, about = state.queue, f"queue {state.queue}"
     declared = {queue.name: queue for queue in registry.queues()}
     if not declared:
@@ -212,7 +212,7 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
 
 
 def _state(state: ListedQueue, silenced: str) -> Iterator[Finding]:
-    """What ``postroom check worker`` says about a queue. ``silenced``: why the consumers cannot be asked."""
+    """Yields the findings of ``postroom check worker`` for a queue. ``silenced``: why consumers cannot be asked."""
     about, figures = f"queue {state.queue}", state.figures
     if state.error is not None:
         yield problem(about, state.error)

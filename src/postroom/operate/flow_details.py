@@ -78,8 +78,7 @@ def look(broker: Broker, queue: str, beginning: str) -> Details | None:
 
 
 def _steps(broker: Broker, flow: Flow) -> list[Step]:
-    """The latest steps of a flow that has not ended, in the order in which they ended; then those that have only
-    begun."""
+    """Returns the latest steps of an unfinished flow: finished ones in order of completion, then running ones."""
     stored = results_of(broker, flow.queue)
     items: dict[str, list[Items]] = {}
     for some in stored.items_by_state(flow.id):
@@ -151,7 +150,7 @@ def _event(broker: Broker, queue: str, event: str) -> FlowEvent | None:
 
 
 def where(event: FlowEvent) -> str:
-    """Where the event of a flow is, or why it is dead."""
+    """Describes where a flow's event is, or why it is dead."""
     error = first_line(event.error)
     match event.state:
         case "dead":

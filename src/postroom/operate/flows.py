@@ -35,8 +35,8 @@ NOT_ENDED: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping
 class Flow(Struct):
     """A flow. If it is ``running``, it has an event, which is ready, in hand, or waits for its next attempt.
 
-    ``since``: when it came into this state, in seconds since the epoch; None if it has done no step. ``step``: whose
-    results it waits for; if it is running, the latest one. ``notification``: the name of the one that it waits for.
+    ``since``: when it came into this state, in seconds since the epoch; None if it has done no step. ``step``: the
+    step that it waits for or, if it is running, the latest one. ``notification``: the notification that it waits for.
     ``until``: the end of its pause. ``error``: why it is dead."""
 
     queue: str
@@ -57,8 +57,8 @@ class Flow(Struct):
 def counts(
     broker: Broker, queues: Sequence[str], states: Sequence[StateName] = NOT_ENDED
 ) -> dict[str, dict[StateName, int]]:
-    """How many flows of these queues are in each of these states. Queues without any are left out. Raises Unsupported
-    if flows cannot run on this broker; so do the functions below."""
+    """Counts the flows of these queues in these states, omitting queues without any. Like the functions below, raises
+    Unsupported if flows cannot run on this broker."""
     chosen = [state for state, name in STATES.items() if name in states]
     found = results.counts(results_of(broker, "").table, queues, chosen)
     return {
@@ -100,8 +100,8 @@ def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
 
 
 def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
-    """The flow with this id, or the only one that has not ended and begins like this. None if there is none, or if it
-    has done no step. Raises PostroomError if there are several."""
+    """Returns the flow with this id, or the only unfinished one whose id begins like this. None if there is none, or
+    if it has done no step. Raises PostroomError if there are several."""
     stored = results_of(broker, queue)
     row = stored.one(beginning)
     if row is not None:
@@ -114,7 +114,7 @@ def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
 
 
 def what(flow: Flow) -> str:
-    """What the flow waits for, how far it is, or why it is dead."""
+    """Describes what the flow waits for, how far it is, or why it is dead."""
     if flow.notification:
         return f"notification {safe(flow.notification)}"
     if flow.until is not None:

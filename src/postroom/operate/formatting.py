@@ -15,7 +15,7 @@ UNKNOWN = "–"  # noqa: RUF001 - a dash, not a minus
 
 
 def first_line(text: str) -> str:
-    """The first line that is not empty, as ``safe``."""
+    """Returns the first line that is not empty, with unprintable characters escaped."""
     return safe(next((line for line in text.splitlines() if line.strip()), "").strip())
 
 
@@ -77,7 +77,7 @@ def moment(seconds: float | None, zone: bool = False) -> str:
 
 
 def payload(body: bytes, indent: int = -1) -> str:
-    """The body as JSON, by default in one line. If it is no JSON, as it is."""
+    """Formats a body as JSON, by default in one line. A body that is not JSON is shown as text."""
     try:
         parse(body)
     except BadBody:
@@ -86,7 +86,7 @@ def payload(body: bytes, indent: int = -1) -> str:
 
 
 def payload_fields(message: Message) -> dict[str, Any]:
-    """The body for programs: ``payload`` as JSON. If it is no JSON, ``body`` in base64."""
+    """Returns a body's fields for JSON output: ``payload``, or ``body`` in base64 if it is not JSON."""
     try:
         parse(message.body)
     except BadBody:

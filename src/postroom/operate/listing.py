@@ -121,10 +121,9 @@ def with_flows(broker: Broker, listed: Listing) -> Listing:
 
 
 def in_broker(broker: Broker, queues: list[str], age: float = 0.0, starting: Collection[str] = ()) -> Listing:
-    """The state of these queues, without what waits in outboxes, and without the number of delayed events.
-
-    ``starting``: of these queues it also asks consumers that are not connected yet, because they may be unable to
-    start. If a queue has none at all, that takes ``REPORT_TIMEOUT``."""
+    """Returns the state of these queues, without outboxes and without the number of delayed events. For the queues in
+    ``starting`` it also asks consumers that have not subscribed yet, because they may be unable to start. If such a
+    queue has no consumer at all, that takes ``REPORT_TIMEOUT``."""
     answers = broker.all_figures(queues, age)
     expected = {}
     for queue, answer in answers.items():

@@ -63,7 +63,7 @@ def _silent(source: Source) -> Outbox:
 
 
 def read(source: Source) -> Outbox | None:
-    """Reads one outbox on the calling thread. None if it is left out: see ``look``."""
+    """Reads one outbox on the calling thread. Returns None for one that ``look`` leaves out."""
     try:
         with closing(source.open()) as database:
             if not database.writable():

@@ -35,5 +35,5 @@ OVERDUE_NEXT = "postroom process_queue runs them; postroom cancel deletes one"
 
 
 def overdue(count: int) -> str:
-    """Describes what ``Broker.without_queue`` counts."""
+    """Returns a sentence about events that came due while their queue did not exist."""
     return f"{counted(count)} came due while it did not exist, and wait for it and its consumer"

@@ -42,7 +42,7 @@ class Status(Struct, frozen=True):
 
 
 class Measure(Struct, frozen=True):
-    """A number for graphs. ``bounds``: from which it is a warning, and critical."""
+    """A metric for graphs. ``bounds``: its thresholds for a warning, and for critical."""
 
     label: str
     value: float | None
@@ -141,8 +141,8 @@ def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -
 
 
 def problems(listed: Listing, bounds_of: BoundsOf) -> list[Status]:
-    """What the checks ``worker`` and ``queues`` would complain about in these queues, the worst first. At most one of
-    a queue, and one about its dead letters. If the application has workers, other queues are left out."""
+    """Returns the problems that the checks ``worker`` and ``queues`` find, the worst first: at most one for each
+    queue, and one for its dead letters. If the application has workers, other queues are left out."""
     statuses = []
     if listed.silenced:
         statuses.append(

@@ -26,7 +26,7 @@ def planned(broker: Broker) -> list[PlannedSchedule]:
 
 
 def publish_now(name: str) -> str:
-    """Publishes an event now, beside the schedule, and returns its id. ``name``: that of the queue, or of a schedule
+    """Publishes an extra event of a schedule now, and returns its id. ``name``: that of the queue, or of a schedule
     in the database. Raises PostroomError if there is none."""
     periodic = [queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None]
     if name in periodic:

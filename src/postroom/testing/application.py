@@ -15,8 +15,8 @@ def django_is_used() -> bool:
 
 
 def worker_context() -> Context:
-    """The context in which workers begin. It has the context variables of the test, but not the language, time zone
-    and URLs that the tested code has activated: those are the project's own, as in a worker's process."""
+    """Returns the context in which workers start. It has the test's context variables, but the project's default
+    language, time zone and URLs, as in a worker's process."""
     context = copy_context()
     if django_is_used():
         context.run(_use_settings)

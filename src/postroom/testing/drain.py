@@ -37,7 +37,7 @@ class NotConsumed(PostroomError):
 
 
 class Drain(InlineConsumer):
-    """One drain. ``only``: drains just this queue. ``commit``: called each time a worker has run."""
+    """Runs the workers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run."""
 
     def __init__(
         self, broker: MemoryBroker, raises: bool, commit: Callable[[], None], only: str | None = None

@@ -43,7 +43,7 @@ class LiveEvent(Struct, frozen=True):
 
 
 class Outcome(Struct, frozen=True):
-    """What ``user`` was told about an event that the user's page has published. ``state``: ``done`` or ``failed``."""
+    """The outcome that ``user`` was sent for an event from their page. ``state``: ``done`` or ``failed``."""
 
     user: str
     id: str

@@ -94,7 +94,7 @@ class Watch:
 
 
 def _time_of(steps: list[Outcomes]) -> tuple[int, float]:
-    """How many events were consumed, and how many seconds they took together."""
+    """Returns how many events were consumed, and how many seconds they took together."""
     return sum(step.consumed for step in steps), sum(step.seconds for step in steps)
 
 

@@ -28,8 +28,8 @@ def become(verb: str, words: Sequence[str]) -> NoReturn:
 
 
 def project_path() -> list[str]:
-    """The entries of ``sys.path`` that belong to the project. Python's own are left out: in PYTHONPATH they would
-    break another Python that a worker starts."""
+    """Returns the entries of ``sys.path`` that belong to the project. Python's own are left out: in PYTHONPATH they
+    would break another Python that a worker starts."""
     paths = sysconfig.get_paths()
     own = {paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")}
     own |= {f"{paths[name]}/lib-dynload" for name in ("stdlib", "platstdlib")}

@@ -21,13 +21,12 @@ def project_timezone() -> str:
 
 
 class Schedule(models.Model):
-    """Publishes an event to a queue again and again. A change applies within a few seconds; events that are about to
-    be published then still come.
+    """Publishes an event to a queue periodically. A change applies within a few seconds; events that were published
+    ahead of their time still run.
 
     ``every``: an interval such as ``5m``, or a cron expression such as ``0 7 * * mon``. ``payload``: as JSON, of the
     queue's type. ``next``, ``latest``: when it is due, and the time of its latest event. ``problem``: why its latest
-    event could not be published.
-    """
+    event could not be published."""
 
     class Missed(models.TextChoices):
         LATEST = "latest", "one event for the latest time"
@@ -93,8 +92,8 @@ class Schedule(models.Model):
             payload_checks[queue.name](queue.codec.decode(body))
 
     def save(self, *args: Any, **kwargs: Any) -> None:
-        """Sets when it is due next, if its times are new or have changed, or a pause ends. Raises DeclarationError.
-        If the queue or the payload is new or has changed, also raises UnknownQueue and WrongPayload."""
+        """Saves the schedule, and recalculates ``next`` if it is new or resumed, or if its times have changed. Raises
+        DeclarationError, and for a new or changed queue or payload also UnknownQueue and WrongPayload."""
         using = kwargs.get("using") or router.db_for_write(type(self), instance=self)
         if kwargs.get("update_fields") is not None:
             kwargs["update_fields"] = {*kwargs["update_fields"], "next"}

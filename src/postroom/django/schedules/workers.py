@@ -21,7 +21,7 @@ from .models import Schedule
 log = logging.getLogger(__name__)
 
 AHEAD = timedelta(seconds=15)
-"""Events are published up to 15 seconds early, with a delay: so they come in time, though we look every 10 s."""
+"""Events are published this early, with a delay, so that they are on time although the worker runs every 10 s."""
 MOMENT = timedelta(microseconds=1)
 
 
