@@ -1,7 +1,7 @@
 """The built-in features. Each reaches the core only through ``runtime.extension.Extension``.
 
 A process imports one only when something in ``CATALOG`` asks for it. Among those that wrap the same worker, an
-earlier entry is the outer one: so the transaction of ``once`` also stores a kept result.
+earlier entry is the outer one: so a result is stored before ``once`` commits, and no crash loses it.
 """
 
 from typing import Final

@@ -65,7 +65,8 @@ def _status(queue: str, event_id: str) -> EventStatus:
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
     ended = _outcome(queue, event_id)
-    if ended is not None and ended.state != "dead":  # a dead letter may have been requeued
+    # A dead letter may have been requeued. With once=True, the result is stored before the worker's commit.
+    if ended is not None and ended.state != "dead" and not (ended.state == "done" and _runs_once(queue)):
         return ended
     found = _in_broker(queue, event_id) or _outcome(queue, event_id)  # again: it may have ended meanwhile
     if found is None and not broker().sees_inside:
@@ -74,6 +75,11 @@ def _status(queue: str, event_id: str) -> EventStatus:
                 return EventStatus("ready")  # it is probably among them, because it has not ended
         found = _in_broker(queue, event_id) or _outcome(queue, event_id)  # it may have been on its way to a consumer
     return found or EventStatus("unknown")
+
+
+def _runs_once(queue: str) -> bool:
+    assignment = registry.assignment(queue)
+    return assignment is not None and assignment.options.once
 
 
 def _outcome(queue: str, event_id: str) -> EventStatus | None:

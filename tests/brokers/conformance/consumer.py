@@ -89,6 +89,16 @@ class Consumer:
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         self._call(lambda: self._hold.give_back(deliveries))
 
+    def note_and_give_back(self, delivery: Delivery, headers: Headers) -> bool:
+        """Gives the event back before the note is awaited, as a consumer may when its key moves."""
+
+        async def both() -> bool:
+            noted = self._hold.note(delivery, headers)
+            self._hold.give_back([delivery])
+            return await noted
+
+        return self._run(both())
+
     def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
         return self._run(self._hold.reschedule(delivery, headers, delay))
 

@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from postroom.brokers.base import Broker, Delivery, SweepAction
 from postroom.wire import headers as past
 from postroom.wire.message import Message, new_id
@@ -151,3 +153,18 @@ def test_other_keys_are_had_by_others(site: Site, broker: Broker, queue: str) ->
         return all(seen.values())
 
     eventually(both_have_had_some, "both consumers have had events")
+
+
+def test_attempts_that_are_noted_reach_the_consumer_that_takes_the_key_over(
+    site: Site, broker: Broker, queue: str
+) -> None:
+    if not site.sees_inside or not site.other_processes:
+        pytest.skip("this broker stores no notes for other processes")
+    broker.publish(queue, keyed("a"), 0, 30)
+    consumer = site.consumer()
+    consumer.subscribe_ordered(queue, 1)
+    (delivery,) = consumer.next(queue, 1)
+    for attempts in range(1, 4):
+        assert consumer.note_and_give_back(delivery, {past.KEY: "a", "attempts": attempts})
+        (delivery,) = consumer.next(queue, 1)
+        assert delivery.message.headers["attempts"] == attempts

@@ -205,17 +205,17 @@ def test_delayed_events_of_a_limited_queue_reach_their_shard_without_a_consumer(
 
     consumer = Consumer(broker)
     consumer.subscribe_limited(queue, 10)
-    broker.publish(queue, [retried := counted()], 0, 30)
-    (delivery,) = consumer.next(queue, 1)
-    assert consumer.reschedule(delivery, delivery.message.headers, 3)
+    broker.publish(queue, [retried := counted(), soon := counted()], 0, 30)
+    for delivery, delay in zip(consumer.next(queue, 2), (3600, 3), strict=True):
+        assert consumer.reschedule(delivery, delivery.message.headers, delay)
     consumer.close()
     broker.publish(queue, [delayed := counted(), now := counted(), never := counted()], 3600, 30)
     waiting = {each.id for _, each in broker.peek_delayed(queue, 10)}
-    assert waiting == {retried.id, delayed.id, now.id, never.id}
+    assert waiting - {soon.id} == {retried.id, delayed.id, now.id, never.id}  # on a busy machine it is due by now
     assert broker.cancel(queue, never.id, running=False)
     assert broker.make_due(queue, lambda event: event.id == now.id) == 1
     eventually(lambda: ready_in_shards(broker, queue) == 2, "they are due")
-    assert [each.id for _, each in broker.peek_delayed(queue, 10)] == [delayed.id]
+    assert {each.id for _, each in broker.peek_delayed(queue, 10)} == {retried.id, delayed.id}
 
 
 def test_delayed_events_wait_for_deleted_shards(

@@ -199,6 +199,9 @@ class Turn:
     def run(self) -> None:
         """Sends all statements, and reads their results. Raises Lost and psycopg.Error."""
         claimed = False
+        if self._back:  # another session may claim these events at once, and must see their attempts
+            self._back[:0] = [change for change in self._changes if change.statement is claims.NOTE]
+            self._changes = [change for change in self._changes if change.statement is not claims.NOTE]
         try:
             with self._connection.round_trip() as trip:
                 self._send(trip, self._back)  # first, or the claims would pass them over

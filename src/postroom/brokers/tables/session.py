@@ -2,8 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Protocol
 
 from postroom.brokers.base import Answer, Delivery, Listener, Question, Refused, Session
 from postroom.wire import headers as h
@@ -79,10 +79,15 @@ class TableSession(Session):
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         return await self._move(delivery, lambda turn: turn.bury(delivery.queue, delivery.tag, headers))
 
-    async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        if self._in_hand.get(delivery.tag) is not delivery:
-            return False
-        return await self._execute(lambda turn: turn.note(delivery.tag, headers)) is True
+    def note(self, delivery: Delivery, headers: Headers) -> Coroutine[Any, Any, bool]:
+        """Queues the command at once, so that it precedes a ``give_back`` that follows before it is awaited."""
+        held = self._in_hand.get(delivery.tag) is delivery
+        answer = self._execute(lambda turn: turn.note(delivery.tag, headers)) if held else None
+
+        async def noted() -> bool:
+            return answer is not None and await answer is True
+
+        return noted()
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
         """Stores the reply, in the transaction of the acknowledgement or in an earlier one."""
@@ -134,11 +139,11 @@ class TableSession(Session):
             self._hold([delivery])
         raise result
 
-    async def _execute(self, act: Callable[[Turn], object]) -> bool | Refused:
-        """Runs ``act`` in the thread and returns its result, or False if the deliveries were lost meanwhile."""
+    def _execute(self, act: Callable[[Turn], object]) -> asyncio.Future[bool | Refused]:
+        """Runs ``act`` in the thread. The future gets its result, or False if the deliveries were lost meanwhile."""
         answer: asyncio.Future[bool | Refused] = self._loop.create_future()
         self._thread.commands.put(Command(act, self._generation, answer), urgent=True)
-        return await answer
+        return answer
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:

@@ -20,7 +20,15 @@ from django.db.models import F
 from django.db.utils import IntegrityError
 from pytest_django import DjangoAssertNumQueries
 
-from postroom import Queue, Retry, assign_queue, queue_json_publish, queue_json_publish_many, queue_json_request
+from postroom import (
+    Queue,
+    Retry,
+    assign_queue,
+    event_status,
+    queue_json_publish,
+    queue_json_publish_many,
+    queue_json_request,
+)
 from postroom.django.connections import FreshConnections
 from postroom.django.inbox import Inbox
 from postroom.errors import DeclarationError, PostroomError, RequestFailed
@@ -44,8 +52,11 @@ PASSED = (
     "/django/db/transaction.py",
     "/django/inbox.py",
     "/django/connections.py",
-    "/executor/run_once.py",
+    "/extensions/once.py",
     "/executor/consume.py",
+    "/executor/runner.py",
+    "/executor/slot.py",
+    "/executor/report.py",
 )
 
 pytestmark = [
@@ -311,6 +322,20 @@ def test_in_a_tests_own_transaction(postroom: Room) -> None:
     publish("deposits", 2, "B", "fail")
     assert postroom.drain(raises=False) == Drained(done=3, failed=1)
     assert (entries(), runs()) == ([1, 2], ["ok 1", "fail 2", "fail 2"])
+
+
+def test_an_event_is_not_done_while_its_commit_may_still_fail(postroom: Room) -> None:
+    states = []
+
+    @assign_queue("commits", once=True, keep_results=60)
+    def book(number: int) -> int:
+        transaction.on_commit(lambda: states.append(event_status("commits", "A").state))
+        return number
+
+    queue_json_publish("commits", 7, event_id="A")
+    postroom.drain()
+    assert states != ["done"]
+    assert (len(states), event_status("commits", "A").result) == (1, 7)
 
 
 def test_a_request_is_refused(postroom: Room) -> None:
