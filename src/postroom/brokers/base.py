@@ -564,7 +564,6 @@ class Broker(ABC):
         self.set_paused(queue, True)
 
     def resume(self, queue: str) -> None:
-        """Ends a pause."""
         self.set_paused(queue, False)
 
     def dead_letter(self, queue: str, event_id: str) -> Message | None:

@@ -36,7 +36,6 @@ class Pending:
             future.set_result(reply)
 
     def fail(self, identity: str, error: Exception) -> None:
-        """Fails a pending request with ``error``."""
         future = self._waiting.pop(identity, None)
         if future is not None and future.set_running_or_notify_cancel():
             future.set_exception(error)

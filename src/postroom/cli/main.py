@@ -59,12 +59,10 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def verb_module(name: str) -> ModuleType:
-    """Imports and returns the module of a subcommand."""
     return importlib.import_module(f"postroom.cli.{name}")
 
 
 def add_common_arguments(parser: Any) -> None:
-    """Adds the arguments that every subcommand has."""
     parser.add_argument(
         "--app",
         metavar="MODULE",

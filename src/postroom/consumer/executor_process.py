@@ -170,7 +170,6 @@ class ExecutorProcess:
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
 
     def busy(self) -> list[Busy]:
-        """Returns the slots in which an event is running."""
         now = time.monotonic()
         busy = []
         slot = 0

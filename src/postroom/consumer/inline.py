@@ -77,7 +77,6 @@ class InlineConsumer:
         self._finishing: asyncio.Task[None] | None = None
 
     async def open(self, serving: list[QueueDeclaration]) -> None:
-        """Connects to the broker and subscribes to these queues."""
         await self.deliveries.session.open()
         self.serve(serving)
 

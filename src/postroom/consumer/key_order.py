@@ -63,7 +63,6 @@ class KeyOrder:
         self.delay(event, delay)
 
     def delay(self, event: InFlightEvent, seconds: float) -> None:
-        """Calls ``on_turn`` for the event after ``seconds``."""
         key = h.key(event.delivery.message.headers)
         assert key is not None
 

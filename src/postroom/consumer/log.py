@@ -36,7 +36,6 @@ class Log:
     # Events
 
     def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
-        """Records that these events of one queue have succeeded."""
         self.metrics.consumed(events, seconds)
         if not self._writes_consumed:
             return
@@ -80,7 +79,6 @@ class Log:
         self._write(level, event, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
 
     def retry_requested(self, event: Delivery, delay: float, reason: str, seconds: float | None) -> None:
-        """Records that the worker raised ``Retry``."""
         self.metrics.not_consumed(event, seconds, "retried")
         self._write(logging.INFO, event, "runs again in %g s: %s", delay, reason)
 

@@ -110,7 +110,6 @@ class MetricsWriter:
         )
 
     async def run(self) -> None:
-        """Appends periodically until the task is cancelled."""
         while True:
             await asyncio.sleep(APPEND_INTERVAL)
             for each in self._appenders:

@@ -196,7 +196,6 @@ class QueueState:
         self.alone = deque(rest for group in self.alone if (rest := [each for each in group if each is not event]))
 
     def clear(self) -> None:
-        """Forgets all waiting events."""
         self.waiting.clear()
         self._urgent = 0
         self.alone.clear()

@@ -38,8 +38,6 @@ MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may
 
 
 class Kind(enum.StrEnum):
-    """The type of a ``Record``."""
-
     BEGIN = "begin"  # a new schedule begins after the time ``due``
     CLAIM = "claim"  # the author wants to publish the events of ``times``, which covers everything up to ``due``
     TAKEOVER = "takeover"  # the same for the claim ``of``, whose author seems to have died
@@ -208,7 +206,6 @@ class Schedules:
             self._running[name, schedule] = running
 
     async def stop(self) -> None:
-        """Cancels all schedules and waits for them."""
         running = list(self._running.values())
         self.serve([])
         await asyncio.gather(*running, return_exceptions=True)

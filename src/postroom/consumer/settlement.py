@@ -361,7 +361,6 @@ class Settlement:
         return self._queues[event.delivery.queue].order_of(event)
 
     def limits(self, event: InFlightEvent) -> Limits:
-        """Returns the retry limits that apply to the event."""
         declared = self._queues[event.delivery.queue].declaration
         in_place = self._order_of(event) is not None
         return Limits(declared.max_attempts, declared.backoff, declared.max_crashes, in_place)

@@ -57,7 +57,6 @@ class Once(Extension):
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
     def maintain(self, queue: str) -> None:
-        """Deletes expired records."""
         self._inboxes[queue].tidy()
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:

@@ -139,7 +139,6 @@ class Database:
             self.do(statement)
 
     def queues(self) -> list[str]:
-        """Returns the queues that have rows in the outbox."""
         # Each query jumps to the next queue in the index, however many rows there are.
         statement = f"SELECT queue FROM {OUTBOX} WHERE queue > {self.dialect.mark} ORDER BY queue LIMIT 1"  # noqa: S608
         names: list[str] = []

@@ -93,7 +93,6 @@ class Judgement(Struct, frozen=True):
 
 
 def consumers(seen: Seen) -> Judgement:
-    """Checks that the queue has a consumer."""
     if seen.paused:  # on RabbitMQ no consumer is subscribed then
         return Judgement(Level.WARNING, CheckState.PAUSED)
     return _unconsumed(seen) if _deserted(seen) else Judgement(Level.OK, CheckState.FINE)

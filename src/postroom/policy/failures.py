@@ -40,7 +40,6 @@ class Failures:
         self._newer: float | None = None
 
     def consumed(self, now: float) -> None:
-        """Records a success, which clears the failures."""
         self._consumed = now
         self._latest.clear()
 

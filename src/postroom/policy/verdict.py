@@ -103,7 +103,6 @@ class FailedAttempt(Struct):
 
 
 def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
-    """Returns the verdict for an attempt that did not succeed."""
     kind, error, traceback, after = failed.kind, failed.error, failed.traceback, failed.after
     if failed.checkpointed:
         message = Message(message.id, b"", h.without_past(message.headers), message.published)

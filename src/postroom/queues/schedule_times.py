@@ -104,7 +104,6 @@ def schedule_of(every: "str | float | timedelta | Schedule", missed: Missed) -> 
 
 
 def check_timezone(name: str) -> None:
-    """Raises DeclarationError if there is no such time zone."""
     try:
         _zone(name)
     except (KeyError, ValueError, OSError):  # ZoneInfoNotFoundError is a KeyError

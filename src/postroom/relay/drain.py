@@ -127,7 +127,6 @@ class Attempts:
         return max(0.0, until - monotonic())
 
     def failing(self, place: OutboxQueue) -> bool:
-        """Returns whether the queue's last drain has failed."""
         return place in self._failed
 
     def failed(self, place: OutboxQueue, error: PostroomError) -> None:

@@ -165,7 +165,6 @@ def connect(
 
 
 def transactions() -> Transactions | None:
-    """Returns ``Runtime.transactions`` of the current runtime."""
     return _current.transactions()
 
 

@@ -179,7 +179,6 @@ def _refused(value: Any) -> Exception | None:
 
 
 def is_pydantic(type: Any) -> bool:
-    """Returns whether the type is a pydantic model."""
     # If pydantic is not imported, the type cannot be one of its models.
     pydantic = sys.modules.get("pydantic")
     return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)

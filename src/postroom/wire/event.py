@@ -65,7 +65,6 @@ def listen_to_progress(listener: Callable[[str, str, Progress], None]) -> None:
 
 
 def event_of(queue: str, message: Message) -> Event:
-    """Returns the metadata of a message, as its worker sees it."""
     own = message.headers
     if not own:
         return Event(message.id, queue, 1, {}, message.published, None)

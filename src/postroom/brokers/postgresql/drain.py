@@ -66,7 +66,6 @@ class Taker:
                     yield Page(lane, claim, taken)
 
     def messages(self, page: Page) -> list[Message]:
-        """Fetches the messages of a page."""
         rows = sorted(self._connection.execute(claims.FETCH, (page.claim, self._session, page.lane)))
         return [message(event_id, body, headers, published) for _, event_id, headers, published, body, _ in rows]
 

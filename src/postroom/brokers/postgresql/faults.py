@@ -92,7 +92,6 @@ def grants(server: Server) -> str:
 
 @contextmanager
 def as_broker_error(server: Server) -> Iterator[None]:
-    """Converts psycopg's errors into BrokerError."""
     try:
         yield
     except psycopg.Error as error:

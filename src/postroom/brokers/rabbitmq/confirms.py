@@ -20,8 +20,6 @@ from .amqp.connection import Channel, ChannelClosed, Connection
 
 
 class PublishResult(enum.Enum):
-    """The result of publishing one message."""
-
     CONFIRMED = "RabbitMQ has confirmed it"
     REFUSED = "RabbitMQ refused it: the queue is full or being deleted"
     RETURNED = "RabbitMQ has no such queue"

@@ -239,7 +239,6 @@ class Sender:
         return [(queue, part)]
 
     def write(self) -> None:
-        """Calls ``_write`` with the lock held."""
         self._will_write = False
         with self._lock:
             self._write()

@@ -47,7 +47,6 @@ RESTART_TIMEOUT: Final = 5.0
 
 
 def dead(queue: str) -> str:
-    """Returns the name of the dead-letter queue of ``queue``."""
     return queue + DEAD_SUFFIX
 
 

@@ -162,7 +162,6 @@ class Handle:
             self.close()
 
     def disconnect(self) -> None:
-        """Takes ``lock`` and closes the connection."""
         with self.lock:
             self.close()
 

@@ -103,7 +103,6 @@ def usable(file: str) -> bool:
 
 @contextmanager
 def as_broker_error(path: str) -> Iterator[None]:
-    """Converts SQLite's errors into BrokerError."""
     try:
         yield
     except sqlite3.Error as error:

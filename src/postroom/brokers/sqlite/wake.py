@@ -36,7 +36,6 @@ ANYTHING = 0
 
 
 def new_address() -> str:
-    """Returns a new random address for a ``WakeSocket``."""
     name = secrets.token_hex(6)
     try:
         return os.fspath(_private_folder() / name)

@@ -16,11 +16,9 @@ class StepKey(Struct, frozen=True):
     count: int
 
     def header(self) -> str:
-        """Returns the value of the header ``STEP``."""
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
 
 
 def step_key_in(headers: Headers) -> StepKey:
-    """Parses an event's header ``STEP``."""
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
     return StepKey(queue, flow, step, int(item), int(count))

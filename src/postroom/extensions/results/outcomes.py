@@ -59,7 +59,6 @@ class KeptResults(Extension):
         return keep_async if inspect.iscoroutinefunction(handler) else keep
 
     def on_buried(self, queue: str, message: Message) -> None:
-        """Stores why the event was buried."""
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
         retrying_results(queue).set_buried(message.id, reason, died, _seconds(queue))

@@ -330,5 +330,4 @@ def results_of(broker: Broker, queue: str) -> Results:
 
 
 def results(queue: str) -> Results:
-    """Returns ``results_of`` the current broker."""
     return results_of(broker(), queue)
