@@ -37,7 +37,7 @@ def jobs() -> Iterator[Queue[Any]]:
 
 
 @pytest.fixture
-def broker(database: Database, postgres_server: Postgres) -> Iterator[Broker]:
+def broker(jobs: Queue[Any], database: Database, postgres_server: Postgres) -> Iterator[Broker]:
     configure(broker=postgres_server.address(str(database.django["NAME"])))
     yield runtime.broker()
     runtime.current().disconnect()

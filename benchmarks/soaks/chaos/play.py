@@ -22,6 +22,8 @@ from .stage import Servers, Stage, current
 
 STUCK = 90.0
 """Seconds without progress after which the round gives up: longer than a lease and the longest reconnect backoff."""
+LATE_ON_RABBITMQ = 180.0
+"""Seconds by which a delayed event may be late after a restart of RabbitMQ, as docs/reference/brokers.md says."""
 LEAST = 4.0
 """Seconds of load in a round without faults."""
 
@@ -126,7 +128,8 @@ def _drain(stage: Stage) -> State:
 def _wait_until_drained(stage: Stage) -> bool:
     began = progressed = time.monotonic()
     seen = 0
-    while time.monotonic() < min(progressed + STUCK, began + 5 * STUCK):
+    stuck = STUCK + (LATE_ON_RABBITMQ if stage.plan.broker == "rabbitmq" else 0.0)
+    while time.monotonic() < min(progressed + stuck, began + 5 * stuck):
         state = stage.look()
         records = stage.history.read()
         if not state.left and (stage.plan.broker != "rabbitmq" or checker.is_complete(stage.plan, [*records, state])):
