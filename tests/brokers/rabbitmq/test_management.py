@@ -53,9 +53,7 @@ def test_what_is_in_hand_and_how_fast_events_leave_is_known(node: RabbitNode, br
     channel = connection.channel()
     channel.basic_qos(prefetch_count=5)
     held = [channel.basic_get("counted")[0] for _ in range(5)]
-    eventually(lambda: broker.figures("counted").in_hand == 5)
-    figures = broker.figures("counted")
-    assert (figures.ready, figures.dead) == (1995, 0)
+    eventually(lambda: ((found := broker.figures("counted")).in_hand, found.ready, found.dead) == (5, 1995, 0))
 
     def leaves() -> bool:
         method = held.pop() if held else channel.basic_get("counted")[0]
@@ -208,7 +206,7 @@ def test_a_queue_without_a_leader(node: RabbitNode, broker: Broker, tmp_path: Pa
     """RabbitMQ leaves it so if its only node is killed while it creates the queue."""
     with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
         for thing in (topology.main_queue("cut-off"), topology.dead_queue("cut-off")):
-            connection.channel().queue_declare(thing.name, durable=True, arguments=thing.how["arguments"])
+            connection.channel().queue_declare(thing.name, durable=True, arguments=thing.options["arguments"])
         node.kill()
         with pytest.raises(pika.exceptions.AMQPError):
             connection.process_data_events(10)
