@@ -245,7 +245,9 @@ class Consumer:
         for queue in self._deliveries.queues.values():  # the events of executors that were killed
             self._deliveries.settlement.give_back(queue.withdraw())
         await unscheduled
-        await self._deliveries.settlement.finish(3.0)
+        # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
+        rest = 0.0 if self._stop.at_once.is_set() else deadline - time.monotonic()
+        await self._deliveries.settlement.finish(max(3.0, rest))
         await self._metrics.finish()
         await self._deliveries.session.close()
         if unfinished:
