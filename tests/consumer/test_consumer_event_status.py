@@ -57,8 +57,8 @@ def test_from_its_publish_to_its_result(stage: Stage) -> None:
 def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     """Without Django it has no place for results, and says so before an event is lost."""
     stage = Stage(tmp_path, rabbit_node.url)
-    override(broker=rabbit_node.url)
     snapshot = runtime.swap(runtime.current().copy())
+    override(broker=rabbit_node.url)
     Queue("plain")
     assign_queue("kept", keep_results=60)(lambda event: None)
     try:
@@ -76,6 +76,5 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
         stage.until(lambda: "RabbitMQ cannot keep the results of events" in stage.log(consumer))
         stage.meant_to_stumble(consumer)
     finally:
-        override(broker=None)
         runtime.swap(snapshot)
         stage.end()

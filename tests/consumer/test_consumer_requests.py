@@ -153,15 +153,13 @@ def test_a_soft_time_limit_is_an_error(stage: Stage) -> None:
 
 def test_no_reply_in_time(stage: Stage) -> None:
     """Nobody consumes. When somebody does, it is not begun: nobody waits."""
+    queue_json_publish("asks", {"n": "event"})  # first, because the timeouts leave no time to create the queue
     started = time.monotonic()
-    with pytest.raises(
-        NoReply, match=r"no reply within 0\.3 s to the request .* of queue 'asks', which may have run"
-    ):
-        ask("ok", timeout=0.3, n="late")
-    assert 0.3 <= time.monotonic() - started < 5
+    with pytest.raises(NoReply, match=r"no reply within 2 s to the request .* of queue 'asks', which may have run"):
+        ask("ok", timeout=2, n="late")
+    assert 2 <= time.monotonic() - started < 7
     with pytest.raises(TimeoutError):
-        asyncio.run(aqueue_json_request("asks", {"n": "late"}, timeout=0.3))
-    queue_json_publish("asks", {"n": "event"})
+        asyncio.run(aqueue_json_request("asks", {"n": "late"}, timeout=2))
     consumer(stage)
     stage.until(lambda: stage.ns("begin") == ["event"] and stage.empty("asks"))
     assert stage.dead("asks") == []
