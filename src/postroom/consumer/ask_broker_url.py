@@ -46,15 +46,15 @@ class BrokerURL:
 
 
 def _ask(start: Start) -> str:
-    ours, theirs = socket.socketpair()
-    with ours:
-        with theirs:
-            command = python("-m", __name__, str(theirs.fileno()))
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
+    parent_socket, child_socket = socket.socketpair()
+    with parent_socket:
+        with child_socket:
+            command = python("-m", __name__, str(child_socket.fileno()))
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_socket.fileno()])
         try:
-            ours.settimeout(IMPORT_TIMEOUT)
-            ours.sendall(msgspec.json.encode(start) + b"\n")
-            with ours.makefile("rb") as reader:
+            parent_socket.settimeout(IMPORT_TIMEOUT)
+            parent_socket.sendall(msgspec.json.encode(start) + b"\n")
+            with parent_socket.makefile("rb") as reader:
                 answer = reader.readline()
         finally:
             process.kill()

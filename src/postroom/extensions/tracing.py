@@ -49,13 +49,15 @@ def _consuming(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Opens a span for a consume. It continues the trace of its event. A batch has a trace of its own, with links to
     those of its events."""
     headers = [{name: str(value) for name, value in event.headers.items()} for event in events]
-    theirs = [TraceContextTextMapPropagator().extract(each, Context()) for each in headers]
+    contexts = [TraceContextTextMapPropagator().extract(each, Context()) for each in headers]
     with trace.get_tracer("postroom").start_as_current_span(
         f"process {queue}",
-        theirs[0] if len(events) == 1 else Context(),
+        contexts[0] if len(events) == 1 else Context(),
         trace.SpanKind.CONSUMER,
         _attributes("process", queue, [event.id for event in events]),
-        [trace.Link(trace.get_current_span(each).get_span_context()) for each in theirs] if len(events) > 1 else None,
+        [trace.Link(trace.get_current_span(each).get_span_context()) for each in contexts]
+        if len(events) > 1
+        else None,
         record_exception=False,
         set_status_on_exception=False,
     ) as span:
