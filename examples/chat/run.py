@@ -214,9 +214,12 @@ def _prepare(folder: Path) -> None:
     from teams.models import Team
 
     call_command("migrate", verbosity=0)
-    if not Team.objects.exists():
-        call_command("seed_demo")
+    is_empty = not Team.objects.exists()
     connections.close_all()
+    # The demo data publishes events, which a background thread writes to the folder after the commit. In this process
+    # that thread could still create files while the folder is being deleted.
+    if is_empty and subprocess.call([sys.executable, "manage.py", "seed_demo"], cwd=HERE, process_group=0) != 0:
+        raise Failed("the demo data could not be created")
 
 
 def _wait_for_web(chat: "subprocess.Popen[bytes]", url: str) -> None:
