@@ -200,6 +200,8 @@ def headers_of(
 
 def seconds_of(queue: Queue[Any], delay: "float | timedelta", at: "datetime | None" = None) -> float:
     """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
+    if at is None and delay == 0:
+        return 0.0
     if at is not None:
         if delay:
             raise PostroomError(f"queue {queue.name!r}: give delay= or at=, not both")
@@ -264,7 +266,7 @@ def send(
         surrounded(queue, messages, lambda: connections.write(connection, queue, messages, delay, transactions))
         if (test_relay := current().test_relay) is not None:
             test_relay(queue, messages)
-    elif outbox and (database := current().database) is not None:
+    elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)
     elif using is not None:
         raise PostroomError(
@@ -278,7 +280,7 @@ def send(
 
 def publish_now(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
     """Calls ``deliver`` inside the extensions' ``around_publish``. Raises NotPublished or PublishUnknown."""
-    surrounded(queue, messages, lambda: deliver(queue, messages, delay, waited))
+    surrounded(queue, messages, partial(deliver, queue, messages, delay, waited))
 
 
 def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:

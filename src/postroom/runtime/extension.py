@@ -17,16 +17,18 @@ Where several extensions surround something, the first one is the outermost. ``e
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from postroom.brokers.base import Broker
-from postroom.policy.verdict import FailedAttempt
 from postroom.settings import Settings
 from postroom.wire.message import Message
 
 from .attempt import Attempt
+
+if TYPE_CHECKING:
+    from postroom.policy.verdict import FailedAttempt  # a process that only publishes does not need it
 
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
@@ -91,7 +93,7 @@ class Extension:
     def on_result(self, attempt: Attempt, result: Any) -> None:
         """Receives what the worker has returned for an event whose result somebody waits for."""
 
-    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
+    def on_failure(self, queue: str, message: Message, error: BaseException, failed: "FailedAttempt") -> None:
         """Learns that an event was not consumed, before the consumer decides whether it is retried."""
 
     def maintain(self, queue: str) -> None:

@@ -37,7 +37,7 @@ class Extensions:
         """The names to select when an event is cancelled and its worker is not known here."""
         self.installed = list(installed)
         self._catalog = catalog
-        self._by_module = [each for each in catalog if each.module is not None]
+        self._by_module = {each.module: each for each in catalog if each.module is not None}
         self._loaded: dict[str, Extension] = {}
 
     def install(self, extension: Extension) -> None:
@@ -49,10 +49,13 @@ class Extensions:
     ) -> list[Extension]:
         """Returns the extensions that override ``hook``, which is a method of ``Extension``. ``names`` are the
         built-in ones that the queue's worker asks for, and ``headers`` are those of the event."""
-        found = [self._load(each) for each in self._by_module if each.module in sys.modules] + self.installed
+        if not (names or headers or self.installed) and sys.modules.keys().isdisjoint(self._by_module):
+            return []  # the usual case of a publish
+        found = [self._load(each) for module, each in self._by_module.items() if module in sys.modules]
+        found += self.installed
         if names or headers:
             found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
-        return [each for each in found if getattr(type(each), hook.__name__) is not hook] if found else found
+        return [each for each in found if getattr(type(each), hook.__name__) is not hook]
 
     def copy(self) -> "Extensions":
         """Returns an independent collection with the same installed extensions."""

@@ -49,7 +49,8 @@ _PAIRS = [first + second for first in _CROCKFORD for second in _CROCKFORD]
 
 def new_id() -> str:
     """Returns a ULID: 26 characters that sort by time (https://github.com/ulid/spec)."""
-    return new_ids(1)[0]
+    number = int(time.time() * 1000) << 80 | int.from_bytes(os.urandom(10), "big")
+    return "".join([_PAIRS[number >> shift & 1023] for shift in range(120, -1, -10)])
 
 
 def new_ids(count: int) -> list[str]:
