@@ -1,10 +1,11 @@
 """``around_consume``: the order of several functions, and what they see of an exception."""
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
 
-from postroom import Event, around_consume, assign_queue, queue_json_publish
+from postroom import BatchWorker, Event, around_consume, assign_queue, queue_json_publish
 from postroom.testing.room import Room
 
 
@@ -77,3 +78,30 @@ def test_an_exception_that_the_middleware_catches_still_fails_the_attempt(postro
     with pytest.raises(ValueError, match="the worker's own"):
         postroom.drain()
     assert said == ["worker", "caught"]
+
+
+@pytest.mark.parametrize("kind", ["function", "async", "batch"])
+def test_middleware_that_a_running_worker_registers_applies_from_the_next_event(postroom: Room, kind: str) -> None:
+    said = []
+
+    def middleware(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
+        said.append("middleware")
+        yield
+
+    def consume(event: int) -> None:
+        said.append(event)
+        if event == 1:
+            around_consume(middleware)  # as a module does that the worker imports late
+            queue_json_publish("late", 2)
+
+    async def consume_async(event: int) -> None:
+        await asyncio.to_thread(consume, event)
+
+    class Batch(BatchWorker[int]):
+        def consume_batch(self, events: list[int]) -> None:
+            consume(*events)
+
+    assign_queue("late")({"function": consume, "async": consume_async, "batch": Batch}[kind])
+    queue_json_publish("late", 1)
+    postroom.drain()
+    assert said == [1, "middleware", 2]

@@ -80,6 +80,7 @@ class WorkerTasks:
         # The signal's handler runs on the main thread, but only this thread may cancel the task.
         slot.interrupt = lambda: (self._loop.call_soon_threadsafe(task.cancel), None)[1]
         slot.stack = partial(of_task, task)
+        runner.compose()
         with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
             await self._attempt(item, slot)
         slot.vacate()

@@ -21,6 +21,7 @@ T = TypeVar("T")
 def consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
     """Consumes one event on the calling thread, and reports its outcome. ``idle``: no other event waits behind it."""
     runner = report.runner
+    runner.compose()
     if runner.around_delivery:
         runner.context.copy().run(_surrounded, _consume_one, report, item, slot, idle)
     else:  # even a "with" that does nothing would take half a microsecond
@@ -41,6 +42,7 @@ def _consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
 def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
     """Consumes a batch on the calling thread, and reports the outcome of each event. A batch that fails is split in
     half and run again, until the failing events are isolated."""
+    report.runner.compose()
     report.runner.context.copy().run(_surrounded, _consume_parts, report, items, slot)
     slot.vacate()
 

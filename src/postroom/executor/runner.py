@@ -51,19 +51,31 @@ class QueueRunner:
             self.context.run(self._worker.start)
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
-        self.handler = (_in_this_process_async if self.kind == WorkerKind.ASYNC else _in_this_process)(consume)
+        self._inner = (_in_this_process_async if self.kind == WorkerKind.ASYNC else _in_this_process)(consume)
+        self._version = -1
         try:
             for extension in reversed(self._select(Extension.wrap)):
-                self.handler = extension.wrap(name, self.handler)
+                if extension not in self._extensions.select(Extension.wrap):  # it applies only to this worker
+                    self._inner = extension.wrap(name, self._inner)
+            self.compose()
         except BaseException:
             self.stop()
             raise
-        self.around_delivery = [
-            partial(each.around_delivery, name) for each in self._select(Extension.around_delivery)
-        ]
         self.maintenance = [partial(each.maintain, name) for each in self._select(Extension.maintain)]
         """The functions to call about once a second, on a thread that runs no worker."""
-        self._admitting = self._select(Extension.admit)
+
+    def compose(self) -> None:
+        """Wraps the worker in the extensions for all queues, unless they are unchanged. Call it before each delivery,
+        because a worker may register middleware, or import Sentry's SDK, while it runs."""
+        version = self._extensions.version()
+        if version == self._version:
+            return
+        handler = self._inner
+        for extension in reversed(self._extensions.select(Extension.wrap)):
+            handler = extension.wrap(self.name, handler)
+        surrounding = self._select(Extension.around_delivery)
+        self.around_delivery = [partial(each.around_delivery, self.name) for each in surrounding]
+        self.handler, self._admitting, self._version = handler, self._select(Extension.admit), version
 
     def run(self, item: Item, restart_time_limit: Callable[[], None]) -> bytes | None:
         """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""

@@ -26,7 +26,7 @@ AroundPublish = Callable[[str, list[Message]], Iterator[None]]
 
 def around_consume(function: AroundConsume) -> AroundConsume:
     """Runs ``function(queue, events)`` around every consume in this process; a batch is one consume. What the worker
-    raises is raised at the ``yield``. Declare it before workers start, as when their module is imported."""
+    raises is raised at the ``yield``."""
     current().extensions.install(ConsumeMiddleware(function))
     return function
 

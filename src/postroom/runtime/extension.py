@@ -80,7 +80,8 @@ class Extension:
         """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
-        """Returns the handler that runs in the place of ``handler``. Called once, when the queue's worker starts."""
+        """Returns the handler that runs in the place of ``handler``. Called when the queue's worker starts. An
+        extension for all queues is called again if another one is added later."""
         return handler
 
     def around_delivery(self, queue: str) -> AbstractContextManager[object]:

@@ -41,8 +41,12 @@ class Extensions:
         self._loaded: dict[str, Extension] = {}
 
     def install(self, extension: Extension) -> None:
-        """Adds an extension for all queues. Workers that have already started are not wrapped again."""
+        """Adds an extension for all queues. For a worker that has started, it applies from the next event on."""
         self.installed.append(extension)
+
+    def version(self) -> int:
+        """Returns a number that grows when an extension is installed, or triggered by the import of a module."""
+        return len(self.installed) + len(sys.modules.keys() & self._by_module)
 
     def select(
         self, hook: Callable[..., Any], names: Collection[str] = (), headers: Container[str | None] = ()
