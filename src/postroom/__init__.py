@@ -21,7 +21,7 @@ from postroom.queues.worker import BatchWorker, Worker
 from postroom.runtime.attempt import current_event, current_events
 from postroom.runtime.configuration import Configuration
 from postroom.runtime.configure import configure
-from postroom.runtime.extensions import Extensions
+from postroom.runtime.extensions import Builtin, Extensions
 from postroom.runtime.registry import Registry
 from postroom.runtime.runtime import Runtime, start
 from postroom.wire.event import Event, Progress
@@ -78,7 +78,9 @@ __all__ = [
 __version__ = "0.1.0"
 
 # The runtime is assembled here and nowhere else. It connects to nothing, and loads no extension, until it is used.
-start(Runtime(Configuration(), Registry(load_configured), Extensions(CATALOG)))
+# Django's own extension is listed here, because the package ``extensions`` is below ``django`` and must not know it.
+_DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections", module="postroom.django.project")
+start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO))))
 
 _LATE = {
     "flow": "extensions.flows.flow",

@@ -16,20 +16,14 @@ from django.db import Error, connections
 from django.urls import set_script_prefix
 
 from postroom.queues.middleware import ConsumeMiddleware
-from postroom.runtime.runtime import current
 from postroom.wire.event import Event
 
 log = logging.getLogger("postroom")
 
 
-def prepare_for_workers() -> None:
-    """Prepares a process that runs workers. Call it once."""
-    current().extensions.install(FreshConnections())
-    keep_caches()
-
-
 class FreshConnections(ConsumeMiddleware):
-    """Closes stale database connections around each worker, and around each function of ``on_buried``."""
+    """Closes stale database connections around each worker, and around each function of ``on_buried``. It applies
+    to processes that have loaded the project as their application, and surrounds all of the project's middleware."""
 
     def __init__(self) -> None:
         super().__init__(with_fresh_connections)

@@ -16,7 +16,7 @@ from postroom.queues import declaring
 
 from . import manage
 from .apps import import_workers
-from .connections import prepare_for_workers
+from .connections import keep_caches
 
 if TYPE_CHECKING:
     from postroom.operate.deploy import Programs
@@ -46,7 +46,7 @@ def _set_up() -> None:
         ) from error
 
 
-prepare_for_workers()  # first, so that it surrounds all middleware of the project
+keep_caches()
 if not apps.ready and not manage.repeat():
     _set_up()
 if not apps.is_installed("postroom.django"):
