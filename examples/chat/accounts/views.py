@@ -23,7 +23,7 @@ def sign_up(request: HttpRequest) -> HttpResponse:
         with transaction.atomic():
             user = _signed_up(**form.cleaned_data)
             # Part of the transaction: a sign-up that is rolled back gets no mail, and every other one does, even if
-            # the broker is away.
+            # the broker is unavailable.
             _mail_link(user)
         return redirect("sign-up-sent")
     return render(request, "accounts/sign_up.html", {"form": form})

@@ -32,7 +32,7 @@ def say(channel: Channel, author: User, text: str, event_id: str = "") -> Messag
     return message
 
 
-@transaction.atomic  # so that the page also works while the broker is away
+@transaction.atomic  # so that the page also works while the broker is unavailable
 def mark_read(channel: Channel, user: User, message: int) -> None:
     """The user has seen everything in the channel up to this message."""
     before, new = LastRead.objects.get_or_create(user=user, channel=channel, defaults={"message": message})

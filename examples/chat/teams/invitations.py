@@ -52,7 +52,7 @@ def invite(team: Team, member: User, addresses: list[str]) -> Result:
             [invitation for invitation in wanted if invitation.email in known],
             ["invited_by", "queued", "refused", "message_id"],
         )
-        # Part of the transaction: the mails are sent only if it commits, even if the broker is away now.
+        # Part of the transaction: the mails are sent only if it commits, even if the broker is unavailable now.
         get_connection().send_messages([_mail(invitation) for invitation in wanted])
     in_team = sum(email in members for email in addresses)
     return Result(len(wanted), in_team, len(addresses) - len(wanted) - in_team)

@@ -68,9 +68,9 @@ def test_visitors_count_for_pages_only_and_robots_not_at_all(client, postroom):
     assert not Person.objects.exists()
 
 
-def test_a_broker_that_is_away_neither_slows_nor_fails_a_page(client, postroom, monkeypatch):
+def test_an_unavailable_broker_neither_slows_nor_fails_a_page(client, postroom, monkeypatch):
     def refuse(*_: object, **__: object) -> None:
-        raise NotPublished("the broker is away")
+        raise NotPublished("the broker is unavailable")
 
     with monkeypatch.context() as patched:
         patched.setattr(publisher, "queue_json_publish", refuse)
@@ -120,7 +120,7 @@ def test_forget(ada, postroom):
     postroom.drain()
     for model in (ActiveUser, UserActivity, UserActivityInterval):
         assert set(model.objects.values_list("user", flat=True)) == {"other"}
-    time.sleep(0.001)
+    Person.objects.filter(user=ada.pk).update(forgotten=time.time() - 1)
     record_view("/", ada)
     publish_views()
     postroom.drain()
