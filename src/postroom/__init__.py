@@ -27,12 +27,16 @@ from postroom.runtime.runtime import Runtime, start
 from postroom.wire.event import Event, Progress
 
 if TYPE_CHECKING:
-    from postroom.extensions.flows.flow import anotify_flow, flow, notify_flow
-    from postroom.extensions.flows.run import Run
+    from postroom.extensions.flows.calling import idempotency_key
+    from postroom.extensions.flows.flow import flow
+    from postroom.extensions.flows.run import AsyncRun, Run
+    from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.operate.event_status import EventStatus, aevent_status, event_status
     from postroom.operate.figures import QueueFigures, queue_figures
+    from postroom.operate.flows import Flow, list_flows, rewind_flow
 
 __all__ = [
+    "AsyncRun",
     "BatchWorker",
     "Bury",
     "DeadLetter",
@@ -40,6 +44,7 @@ __all__ = [
     "Event",
     "EventCancelled",
     "EventStatus",
+    "Flow",
     "NeedsNewerCode",
     "Progress",
     "Queue",
@@ -66,12 +71,15 @@ __all__ = [
     "current_events",
     "event_status",
     "flow",
+    "idempotency_key",
+    "list_flows",
     "notify_flow",
     "on_buried",
     "queue_figures",
     "queue_json_publish",
     "queue_json_publish_many",
     "queue_json_request",
+    "rewind_flow",
     "send_event",
 ]
 
@@ -84,8 +92,13 @@ start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, 
 
 _LATE = {
     "flow": "extensions.flows.flow",
-    "notify_flow": "extensions.flows.flow",
-    "anotify_flow": "extensions.flows.flow",
+    "notify_flow": "extensions.flows.signals",
+    "anotify_flow": "extensions.flows.signals",
+    "idempotency_key": "extensions.flows.calling",
+    "Flow": "operate.flows",
+    "list_flows": "operate.flows",
+    "rewind_flow": "operate.flows",
+    "AsyncRun": "extensions.flows.run",
     "Run": "extensions.flows.run",
     "EventStatus": "operate.event_status",
     "aevent_status": "operate.event_status",

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from postroom.extensions.flows.waiting import Waiting
 
 from postroom import Bury, Run, StepFailed, flow, notify_flow, queue_json_publish
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import PostroomError
-from postroom.extensions.flows.waiting import Waiting
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate import flows

@@ -1,7 +1,7 @@
 """Shows unfinished flows: their state, how long they have been in it, and what they wait for.
 
 Without a queue, counts them. With an id or its prefix, shows the steps and errors of one flow. A flow that has not
-completed a step yet is an ordinary event: see ``postroom peek Q``.
+begun yet is an ordinary event: see ``postroom peek Q``.
 """
 
 from typing import Any
@@ -29,10 +29,20 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "-n", metavar="N", type=positive, default=20, help="how many in each state; %(default)s by default"
     )
+    parser.add_argument(
+        "--rewind",
+        metavar="STEP",
+        help="run a dead, waiting or sleeping flow again from this step, and all later ones",
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object per flow, or per queue")
 
 
 def run(args: Any) -> None:
+    if args.rewind is not None:
+        if args.id is None:
+            raise PostroomError("--rewind is for one flow: give its queue and its whole id")
+        flows.rewind(broker_with_queue(args), args.name, args.id, args.rewind)
+        return print(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
     if args.name is None:
         return _count(broker_for(args), args)
     broker = broker_with_queue(args)

@@ -55,7 +55,7 @@ def _ignore(executor: "ExecutorProcess", message: Any) -> None:
 class Busy(Struct, frozen=True):
     """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
     monotonic start time, and ``seconds`` the run time so far. ``stack`` is the worker's last reported stack, if
-    any."""
+    any, and ``limit`` the time limit in seconds."""
 
     queue: QueueDeclaration
     slot: int
@@ -63,11 +63,12 @@ class Busy(Struct, frozen=True):
     since: float
     seconds: float
     stack: str
+    limit: float | None
 
     @property
     def late(self) -> float:
         """Seconds since the event reached its time limit or was cancelled. Negative if neither has happened."""
-        limit = -math.inf if self.queue.timeout is None else self.seconds - self.queue.timeout
+        limit = -math.inf if self.limit is None else self.seconds - self.limit
         if self.event.cancelled is None:
             return limit
         return max(limit, self.since + self.seconds - self.event.cancelled.at)
@@ -178,7 +179,8 @@ class ExecutorProcess:
                 place, since = self._scoreboard.occupant(slot)
                 event = self.events.get(place)
                 if event is not None:
-                    busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, "")))
+                    limit = self._scoreboard.limit(slot, since, queue.timeout)
+                    busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit))
                 slot += 1
         return busy
 

@@ -94,6 +94,8 @@ class InlineConsumer:
     def stop(self) -> None:
         """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
         self._stopping = True
+        for report in list(self.reports.values()):
+            report.runner.stopping.set()
         self._changed.set()
 
     def serve(self, serving: list[QueueDeclaration]) -> None:

@@ -79,14 +79,14 @@ class Status:
         for executor in self._executors.all:
             for busy in executor.busy() if executor.ready else ():
                 stack = busy.stack if self._runs_long(busy) else ""
-                event, limit = busy.event, busy.queue.timeout
+                event, limit = busy.event, busy.limit
                 its = Running(event.delivery.message.id, busy.seconds, limit, executor.pid, stack, event.progress)
                 found.setdefault(busy.queue.name, []).append(its)
         return found
 
     def _runs_long(self, busy: Busy) -> bool:
         mean = self._queues[busy.queue.name].tally.mean
-        return busy.seconds > min(STACK_AFTER, long_after(busy.queue.timeout, mean))
+        return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
 
     def _has_room(self, queue: QueueState) -> bool:
         # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.

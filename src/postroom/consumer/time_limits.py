@@ -59,7 +59,7 @@ class TimeLimits:
         over: list[Busy] = []
         neighbours = False
         for busy in running:
-            limit = busy.queue.timeout
+            limit = busy.limit
             if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
                 self._warned.add(busy.event)
                 self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)

@@ -1,7 +1,10 @@
 """The installed app. It imports ``queues`` of every app at the start, and ``workers`` where they are needed."""
 
+from collections.abc import Awaitable, Callable
 from types import ModuleType
+from typing import TypeVar
 
+from asgiref.sync import sync_to_async
 from django.apps import AppConfig, apps
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
@@ -11,9 +14,18 @@ from postroom.runtime.runtime import current
 
 from . import database_broker, manage
 from .inbox import Inbox
-from .outbox import cancel_in_transaction, databases, open_transactions, opened, publish_in_transaction
+from .outbox import (
+    cancel_in_transaction,
+    databases,
+    in_transaction,
+    open_transactions,
+    opened,
+    publish_in_transaction,
+)
 from .results import DjangoResults
 from .settings import take_settings
+
+T = TypeVar("T")
 
 
 def import_workers() -> None:
@@ -36,8 +48,12 @@ class DjangoDatabase:
     results = DjangoResults
     outboxes = staticmethod(databases)
     open_outbox = staticmethod(opened)
+    in_transaction = staticmethod(in_transaction)
     open_transactions = staticmethod(open_transactions)
     broker_url = staticmethod(database_broker.url_of)
+
+    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+        return sync_to_async(act)()
 
 
 class PostroomConfig(AppConfig):

@@ -127,6 +127,10 @@ def _may_write(connection: Any) -> bool:
     return connection.alias == DEFAULT_DB_ALIAS or not is_read_only(connection, _may_have_outbox(connection.alias))
 
 
+def in_transaction() -> bool:
+    return _alias_in_transaction(None) is not None or _read_only_for_now(None) is not None
+
+
 def open_transactions() -> int:
     return sum(len(each.atomic_blocks) for each in connections.all(initialized_only=True))
 

@@ -91,9 +91,10 @@ class WorkerTasks:
         reply: bytes | None = None
         slot.arm(item.place)
         try:
-            payload, events = runner.open(item), (event_of(runner.name, item),)
-            # A thread that this task has started may outlive it, and must not restart the next event's time limit.
-            attempt = Attempt(runner.name, (item,), events, payload, runner.clock, lambda: None)
+            # An extension reads from a database before it admits a step.
+            payload = await asyncio.to_thread(runner.open, item) if h.STEP in item.headers else runner.open(item)
+            events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
+            attempt = Attempt(runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping)
             returned = await runner.call(attempt)
             if item.headers and h.awaits_result(item.headers):
                 reply = await asyncio.to_thread(runner.deliver_result, attempt, returned)
@@ -106,6 +107,12 @@ class WorkerTasks:
             elif not error.args:
                 error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
         self._report.settle(item, error, reply, slot.started, not self._waiting)
+
+
+def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) -> None:
+    # A thread that a task has started may outlive it, and must not restart the next event's time limit.
+    if slot.started == started:
+        slot.restart(limit)
 
 
 class LoopThread:

@@ -339,6 +339,8 @@ class Workers:
             elif isinstance(message, GetStacks):
                 self._send(Stacks({place: slot.stack() for slot in self._slots if (place := slot.place)}))
             elif isinstance(message, Stop):
+                for runner, _ in self._started:
+                    runner.stopping.set()
                 self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
                 for threads in self._threads:
                     threads.end()

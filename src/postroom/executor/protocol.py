@@ -270,13 +270,14 @@ class Scoreboard:
     exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
     has been busy, because all processes of a machine share the monotonic clock.
 
-    ``states`` is indexed by an event's place. A slot has three numbers of 8 bytes: the place of its event (the first
-    of a batch), the event's start time, and a copy of that time, which the consumer writes to cancel the event.
+    ``states`` is indexed by an event's place. A slot has five numbers of 8 bytes: the place of its event (the first
+    of a batch), the event's start time, a copy of that time which the consumer writes to cancel the event, and a time
+    limit that replaces the queue's, with the start time for which it holds.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = 24 * slots
+        states = 40 * slots
         size = states + PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
@@ -302,25 +303,36 @@ class Scoreboard:
         self.states[place] = RUNNING
         now = time.monotonic()
         # In this order: the consumer may read in between, and must never find an event with a time before it.
-        self._times[3 * slot + 1] = now
-        self._places[3 * slot] = place
+        self._times[5 * slot + 1] = now
+        self._places[5 * slot] = place
         return now
+
+    def restart(self, slot: int, limit: float | None) -> None:
+        """Starts the time of the slot's event again. ``limit`` replaces the time limit of its queue."""
+        now = time.monotonic()
+        if limit is not None:
+            self._times[5 * slot + 3], self._times[5 * slot + 4] = limit, now
+        self._times[5 * slot + 1] = now
+
+    def limit(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the time limit of the event that started in this slot at the time ``since``."""
+        return self._times[5 * slot + 3] if self._times[5 * slot + 4] == since else usual
 
     def vacate(self, slot: int) -> None:
         """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
-        self._places[3 * slot] = 0
+        self._places[5 * slot] = 0
 
     def occupant(self, slot: int) -> tuple[int, float]:
         """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
-        return self._places[3 * slot], self._times[3 * slot + 1]
+        return self._places[5 * slot], self._times[5 * slot + 1]
 
     def end(self, slot: int, since: float) -> None:
         """Requests the cancellation of the event that started in this slot at the time ``since``."""
-        self._times[3 * slot + 2] = since
+        self._times[5 * slot + 2] = since
 
     def is_to_end(self, slot: int, since: float) -> bool:
         """Returns whether the event that started in this slot at the time ``since`` is to be cancelled."""
-        return self._times[3 * slot + 2] == since
+        return self._times[5 * slot + 2] == since
 
 
 def new_scoreboard_file() -> int:

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Container
 from contextvars import copy_context
 from functools import partial
+from threading import Event
 from typing import Any, NoReturn
 
 from postroom.errors import Unsupported
@@ -40,6 +41,9 @@ class QueueRunner:
         self.options = assignment.options
         self.kind = assignment.kind
         self.clock = clock or current().clock
+        self.stopping = Event()
+        """Set when the process waits for the running events so that it can exit."""
+        self.is_stopping = self.stopping.is_set
         self._retry_rules = assignment.retry_rules
         self._decode = assignment.queue.codec.decode
         self._worker: Any = None
@@ -77,10 +81,11 @@ class QueueRunner:
         self.around_delivery = [partial(each.around_delivery, self.name) for each in surrounding]
         self.handler, self._admitting, self._version = handler, self._select(Extension.admit), version
 
-    def run(self, item: Item, restart_time_limit: Callable[[], None]) -> bytes | None:
+    def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:
         """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""
         payload = self.open(item)
-        attempt = Attempt(self.name, (item,), (event_of(self.name, item),), payload, self.clock, restart_time_limit)
+        events = (event_of(self.name, item),)
+        attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
         running.set(attempt)
         returned = self.handler(attempt)
         return self.deliver_result(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
@@ -102,8 +107,10 @@ class QueueRunner:
     def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
         """Returns the outcome of an event that has raised ``error``, after the extensions have seen it."""
         attempt = running.get()
-        checkpointed = attempt is not None and attempt.messages[0] is item and attempt.checkpointed
-        failed = failure(self.name, item.place, error, seconds, self._retry_rules, checkpointed)
+        own = attempt if attempt is not None and attempt.messages[0] is item else None
+        failed = failure(self.name, item.place, error, seconds, self._retry_rules, bool(own and own.checkpointed))
+        if own is not None and failed.kind is FailureKind.FAILED:
+            failed.max_attempts = failed.max_attempts or own.max_attempts
         for extension in self._select(Extension.on_failure, item.headers):
             extension.on_failure(self.name, item, error, failed)
         return failed
@@ -113,7 +120,7 @@ class QueueRunner:
         extension's ``admit`` or the application's own decoding raises."""
         headers, admitting = item.headers, self._admitting
         if headers:
-            self._check(headers)
+            self._check(item)
             if not self._extensions.headers.isdisjoint(headers):
                 admitting = self._select(Extension.admit, headers)
         for extension in admitting:
@@ -123,9 +130,14 @@ class QueueRunner:
     def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
         return self._extensions.select(hook, self._wanted, headers)
 
-    def _check(self, headers: Headers) -> None:
+    def _check(self, item: Item) -> None:
+        headers = item.headers
         deadline = h.moment(headers, h.DEADLINE)
-        if deadline is not None and (late := self.clock() - deadline) >= 0:
+        if (
+            deadline is not None
+            and (late := self.clock() - deadline) >= 0
+            and not any(each.has_begun(self.name, item) for each in self._select(Extension.has_begun))
+        ):
             raise Expired(
                 f"nobody has waited for its reply for {late:.1f} s"
                 if h.REPLY_TO in headers

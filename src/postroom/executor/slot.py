@@ -39,9 +39,10 @@ class Slot:
         self.started = self._scoreboard.occupy(self._slot, place)
         self._armed = True
 
-    def restart(self) -> None:
+    def restart(self, limit: float | None = None) -> None:
+        """Starts the time limit again, with ``limit`` seconds instead of the usual ones."""
         self._fired = None
-        self._scoreboard.occupy(self._slot, self.place)
+        self._scoreboard.restart(self._slot, limit)
 
     def disarm(self) -> BaseException | None:
         """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any."""
@@ -67,10 +68,11 @@ class Slot:
             place, since = self._scoreboard.occupant(self._slot)
             if not self._armed or not place or isinstance(self._fired, EventCancelled):
                 return
+            limit = self._scoreboard.limit(self._slot, since, self.timeout)
             if self._scoreboard.is_to_end(self._slot, since):
                 self._fired = EventCancelled("somebody has cancelled this event")
-            elif self._fired is None and self.timeout is not None and now - since >= self.timeout:
-                self._fired = TimeLimitReached(f"over its limit of {self.timeout:g} s")
+            elif self._fired is None and limit is not None and now - since >= limit:
+                self._fired = TimeLimitReached(f"over its limit of {limit:g} s")
             else:
                 return
             self.interrupt()

@@ -240,5 +240,5 @@ def sweep(
 
         counts.update(broker.sweep_dead(queue, judged))
         if stored is not None:
-            stored.forget(dropped)
+            stored.forget_dead(dropped)
     return counts

@@ -7,14 +7,15 @@ import msgspec
 from msgspec import Struct
 
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.extensions.flows.waiting import Waiting
+from postroom.extensions.flows.record import SUSPENDED, stored_in
+from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.results import outcomes
 from postroom.extensions.results.results import Row, results
-from postroom.extensions.results.states import FlowState, ResultState, StepState
+from postroom.extensions.results.states import NOT_ENDED, FlowState, ResultState
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.runtime.runtime import broker
+from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import may_be_id
@@ -64,46 +65,62 @@ async def aevent_status(queue: Queue[Any] | str, event_id: str) -> EventStatus:
 def _status(queue: str, event_id: str) -> EventStatus:
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
-    ended = _outcome(queue, event_id)
-    # A dead letter may have been requeued. With once=True, the result is stored before the worker's commit.
-    if ended is not None and ended.state != "dead" and not (ended.state == "done" and _runs_once(queue)):
+    row = outcomes.outcome(queue, event_id)
+    ended = _outcome(queue, event_id, row)
+    if ended is not None and row is not None and (row.state in SUSPENDED or _is_ended_flow(queue, row)):
         return ended
-    found = _in_broker(queue, event_id) or _outcome(queue, event_id)  # again: it may have ended meanwhile
+    # A dead letter may have been requeued, and the id may have been published again since its result was stored.
+    found = _in_broker(queue, event_id)
+    if found is not None and found.state == "dead" and ended is not None and ended.state == "done":
+        found = None if _died(queue, event_id) < (row.at if row else 0.0) else found
+    found = found or _latest_outcome(queue, event_id)  # again: it may have ended meanwhile
     if found is None and not broker().sees_inside:
         with suppress(MissingQueue):
             if outcomes.kept_for(queue) and broker().figures(queue).ready:
                 return EventStatus("ready")  # it is probably among them, because it has not ended
-        found = _in_broker(queue, event_id) or _outcome(queue, event_id)  # it may have been on its way to a consumer
+        found = _in_broker(queue, event_id) or _latest_outcome(queue, event_id)  # it may have been on its way
     return found or EventStatus("unknown")
 
 
-def _runs_once(queue: str) -> bool:
-    assignment = registry.assignment(queue)
-    return assignment is not None and assignment.options.once
+def _is_ended_flow(queue: str, row: Row) -> bool:
+    """Returns whether this is the result of a flow, which ignores later events with its id."""
+    return row.state == FlowState.DONE and (bool(row.source) or has_flow(queue))
 
 
-def _outcome(queue: str, event_id: str) -> EventStatus | None:
-    outcome = outcomes.outcome(queue, event_id)
-    if outcome is None:
+def _died(queue: str, event_id: str) -> float:
+    letter = broker().find(queue, event_id)
+    return (letter and h.moment(letter.headers, h.DIED)) or 0.0
+
+
+def _latest_outcome(queue: str, event_id: str) -> EventStatus | None:
+    return _outcome(queue, event_id, outcomes.outcome(queue, event_id))
+
+
+def _outcome(queue: str, event_id: str, row: Row | None) -> EventStatus | None:
+    if row is None or row.state == FlowState.RUNNING:
         return None
-    if outcome.state == FlowState.WAITING:
-        return EventStatus("waiting", progress=_of_parallel_steps(queue, event_id, outcome))
-    if outcome.state not in (*ResultState, FlowState.DEAD):  # an ended flow has the same integers as a result
-        return None
-    value = msgspec.json.decode(outcome.body)
-    if outcome.state == FlowState.CANCELLED and value is None:
-        return None
-    if outcome.state == ResultState.DONE:
+    if row.state in NOT_ENDED:
+        return _of_flow(queue, event_id, row)
+    value = msgspec.json.decode(row.body)  # an ended flow has the same integers as a result
+    if row.state == ResultState.DONE:
         return EventStatus("done", result=value)
-    return EventStatus("dead", error=value if isinstance(value, str) else "")  # only a flow's dead letter says why
+    return None if value is None else EventStatus("dead", error=value if isinstance(value, str) else "")
 
 
-def _of_parallel_steps(queue: str, event_id: str, flow: Row) -> Progress | None:
-    """Returns how many of a flow's parallel steps are done. None unless it waits for several."""
-    step, stored = msgspec.json.decode(flow.body, type=Waiting).step, results(queue)
-    begun = stored.one(event_id, step)
-    count = 0 if begun is None or begun.state != StepState.STARTED else msgspec.json.decode(begun.body)
-    return Progress(stored.count_items(event_id, step), count) if count > 1 else None
+def _of_flow(queue: str, event_id: str, row: Row) -> EventStatus:
+    """Returns the status of a flow that is dead or suspended."""
+    record = stored_in(row).record
+    suspension = record.suspension
+    if row.state == FlowState.DEAD:
+        return EventStatus("dead", error=record.reason)
+    if record.lease and suspension.operation in ("", record.cancelled_at):
+        return EventStatus("ready")
+    if row.state == FlowState.SLEEPING:
+        return EventStatus("delayed", due=max(0.0, (suspension.until or 0.0) - current().clock()))
+    if suspension.items <= 1:
+        return EventStatus("waiting")
+    done = results(queue).count_items(event_id, suspension.operation)
+    return EventStatus("waiting", progress=Progress(done, suspension.items))
 
 
 def _in_broker(queue: str, event_id: str) -> EventStatus | None:

@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, EventState
 from postroom.extensions.flows.failure import Failure
-from postroom.extensions.flows.waiting import NOTIFIED
+from postroom.extensions.flows.record import NOTIFIED
 from postroom.extensions.results.results import Items, Results, Row, results_of
 from postroom.extensions.results.states import StepState
 from postroom.printable import safe
@@ -87,11 +87,11 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
     rows = [
         row
         for row in stored.latest_steps(flow.id, MAX_STEPS, PREVIEW_LENGTH)
-        if row.source or row.state != StepState.DONE
+        if row.source or row.state != StepState.DONE or not row.step.startswith("wait_for ")
     ]
     found = [
         _parallel(stored, flow, row, items.pop(row.step, []))
-        if row.state == StepState.STARTED and row.source
+        if row.source and (row.state in (StepState.RESERVED, StepState.STARTED) or row.step in items)
         else _step(row)
         for row in rows
     ]
@@ -108,12 +108,16 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
 def _step(row: Row) -> Step:
     if row.state == StepState.DONE:
         return Step(row.step, "done", row.at, result=_beginning(row))
+    if row.state == StepState.CANCELLED:
+        return Step(row.step, "failed", row.at, error="EventCancelled")
     if row.state == StepState.FAILED and row.source:
         return _failed(Step(row.step, "failed", row.at), row)
-    until = msgspec.json.decode(row.body, type=float)
+    until = msgspec.json.decode(row.body, type=float | None)
     if row.state == StepState.FAILED:
         return Step(row.step, "failed", row.at, until=until, error="TimeoutError")
-    return Step(row.step, "begun", row.at, until=until) if until > time.time() else Step(row.step, "done", until)
+    if until is None or until > time.time() or row.step.startswith("wait_for "):
+        return Step(row.step, "begun", row.at, until=until)
+    return Step(row.step, "done", until)
 
 
 def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> Step:
@@ -122,6 +126,10 @@ def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> Step
     failed = next((each for each in items if each.state == StepState.FAILED), None)
     latest = max((each.latest for each in items), default=row.at)
     step = Step(row.step, "begun", row.at, done, count if isinstance(count, int) else None)
+    if row.state == StepState.FAILED:  # the flow was cancelled
+        return _failed(structs.replace(step, state="failed"), row)
+    if row.state == StepState.RESERVED and flow.state == "dead":  # its failed items will run again
+        return structs.replace(step, state="failed", at=latest)
     if done == count:
         step = structs.replace(step, state="done" if failed is None else "failed", at=latest)
     first = None if failed is None else stored.one(flow.id, row.step, failed.first)

@@ -1,21 +1,26 @@
-"""The flows that have not ended, and for what they wait."""
+"""Lists flows with what they wait for, and rewinds them."""
 
 import time
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
-import msgspec
 from msgspec import Struct
 
-from postroom.brokers.base import Broker
-from postroom.errors import PostroomError
-from postroom.extensions.flows.waiting import NOTIFIED, Waiting
+from postroom.brokers.base import Broker, SweepAction
+from postroom.errors import PostroomError, did_you_mean
+from postroom.extensions.flows.history import ONCE
+from postroom.extensions.flows.machine import Action, Rewind, template
+from postroom.extensions.flows.record import NOTIFIED, stored_in
+from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results, Row, results_of
 from postroom.extensions.results.states import FlowState
 from postroom.printable import safe
+from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import STEPS_SUFFIX
+from postroom.queues.queue import STEPS_SUFFIX, Queue
+from postroom.runtime import runtime
+from postroom.wire.message import new_id
 
 from .formatting import first_line, moment
 
@@ -37,7 +42,8 @@ class Flow(Struct):
 
     ``since``: when it came into this state, in seconds since the epoch; None if it has done no step. ``step``: the
     step that it waits for or, if it is running, the latest one. ``notification``: the notification that it waits for.
-    ``until``: the end of its pause. ``error``: why it is dead."""
+    ``notifications``: all that it waits for. ``until``: the end of its sleep, or the deadline of its wait. ``error``:
+    why it is dead. ``cancelling``: it was cancelled, and has yet to compensate."""
 
     queue: str
     id: str
@@ -47,11 +53,61 @@ class Flow(Struct):
     notification: str = ""
     until: float | None = None
     error: str = ""
+    notifications: list[str] = []
+    cancelling: bool = False
 
     @property
     def age(self) -> float | None:
         """For how many seconds it has been in this state."""
         return None if self.since is None else time.time() - self.since
+
+
+def list_flows(queue: Queue[Any] | str, state: StateName | None = None, limit: int = 100) -> list[Flow]:
+    """Returns up to ``limit`` flows of a queue, starting with the one that has been in its state for longest.
+
+    ``state`` is ``dead``, ``waiting``, ``running``, ``sleeping``, ``done`` or ``cancelled``, and by default any of
+    the first four. Raises UnknownQueue, BrokerError, and PostroomError on a running event loop."""
+    refuse_on_a_loop("list_flows", "asyncio.to_thread(list_flows, …)")
+    if state is not None and state not in STATES.values():
+        raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
+    found = latest(runtime.broker(), registry.queue(queue).name, limit, NOT_ENDED if state is None else [state])
+    return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
+
+
+def rewind_flow(queue: Queue[Any] | str, flow_id: str, step: str) -> None:
+    """Runs a dead, waiting or sleeping flow again from ``step``, whose name is as ``postroom flows`` shows it. That
+    step and all later ones lose their checkpoints and get new idempotency keys, so their effects happen again.
+    Notifications are kept.
+
+    Raises PostroomError if the flow is running, has ended or has no such step, and on a running event loop."""
+    refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
+    rewind(runtime.broker(), registry.queue(queue).name, flow_id, step)
+
+
+def rewind(broker: Broker, queue: str, flow_id: str, step: str) -> None:
+    """Does what ``rewind_flow`` does, on this broker."""
+    store, refusal = FlowStore(queue, broker), f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
+    stored = store.load(flow_id)
+    if stored is None or STATES[stored.state] not in ("dead", "waiting", "sleeping"):
+        state = "unknown" if stored is None else STATES[stored.state]
+        raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
+    times = {row.step: row.at for row in store.results.steps_of(flow_id) if not row.item and row.step[0] != ONCE}
+    if step not in times:
+        raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")
+    # An earlier version has stored the event only while the flow waited.
+    letter = None if stored.record.event else broker.dead_letter(queue, flow_id)
+    event = stored.record.event or (letter and template(letter))
+    if event is None:
+        raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
+    steps = [name for name, at in times.items() if at >= times[step]]
+    after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, new_id(), queue, event))
+    if after is None or action is not Action.ARM:
+        raise PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
+    if stored.record.suspension.items:
+        store.abandon(flow_id, stored.record.suspension.operation)
+    store.arm(flow_id, after)
+    if stored.state is FlowState.DEAD:
+        broker.sweep_dead(queue, lambda letter: SweepAction.DROP if letter.id == flow_id else SweepAction.KEEP)
 
 
 def counts(
@@ -71,31 +127,31 @@ def is_declared(queue: str) -> bool:
     return queue + STEPS_SUFFIX in registry.assignments()
 
 
-def latest(broker: Broker, queue: str, most: int) -> list[Flow]:
-    """Returns up to ``most`` flows for each unfinished state, those that entered it earliest first."""
+def latest(broker: Broker, queue: str, most: int, states: Sequence[StateName] = NOT_ENDED) -> list[Flow]:
+    """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
     stored = results_of(broker, queue)
     return [
         _flow(stored, queue, event, row)
         for state, name in STATES.items()
-        if name in NOT_ENDED
+        if name in states
         for event, row in stored.flows(state, most)
     ]
 
 
 def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
-    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
-    if row.state == FlowState.WAITING:
-        missing = msgspec.json.decode(row.body, type=Waiting).step
-        if missing.startswith(NOTIFIED):
-            flow.notification = missing.removeprefix(NOTIFIED)
-        else:
-            flow.step = missing
-    elif row.state == FlowState.RUNNING:
+    record = stored_in(row).record
+    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at, cancelling=bool(record.cancellation))
+    if row.state == FlowState.RUNNING:
         flow.step = "".join(last.step for last in stored.latest_steps(event, 1, 0))
-    elif row.state == FlowState.SLEEPING:
-        flow.until = msgspec.json.decode(row.body, type=float)
     elif row.state == FlowState.DEAD:
-        flow.error = msgspec.json.decode(row.body, type=str)
+        flow.error = record.reason
+    else:
+        flow.until = record.suspension.until
+        if record.step.startswith(NOTIFIED):
+            flow.notification = record.step.removeprefix(NOTIFIED)
+            flow.notifications = list(record.suspension.notifications) or [flow.notification]
+        elif row.state == FlowState.WAITING:
+            flow.step = record.step
     return flow
 
 
@@ -115,8 +171,11 @@ def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
 
 def what(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
+    if flow.cancelling and flow.state != "dead":
+        return "its compensation: it is cancelled"
     if flow.notification:
-        return f"notification {safe(flow.notification)}"
+        deadline = "" if flow.until is None else f", until {moment(flow.until)}"
+        return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
     if flow.until is not None:
         return f"until {moment(flow.until)}"
     if flow.step:

@@ -89,5 +89,5 @@ def _move_results(old: Broker, new: Broker, queue: str) -> int:
     for event in stored.copy_to(results_of(new, queue)):
         number += 1
         if old.results is not None:  # the application's database also says what run.once has done
-            stored.forget([event])
+            stored.forget(event)
     return number

@@ -1,16 +1,14 @@
 """Deletes events that wait, and what flows remember of them. All functions raise BrokerError."""
 
 from postroom.brokers.base import Broker
-from postroom.extensions.flows.cancelling import also_cancel
+from postroom.extensions.flows import cancelling
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
 
 
 def cancel(broker: Broker, queue: str, event_id: str) -> bool | None:
     """Cancels an event as ``Broker.cancel`` does, and also a waiting flow, which has no event."""
-    cancelled = broker.cancel(queue, event_id, False)
-    stored = results_beside(broker, queue)
-    return cancelled if stored is None else also_cancel(stored, event_id, cancelled)
+    return cancelling.cancel(broker, queue, event_id, False, lambda: broker.cancel(queue, event_id, False))
 
 
 def purge(broker: Broker, queue: str) -> int:

@@ -39,7 +39,7 @@ def cancel_event(
         return False
     request = CancelRequest(declared.name, event_id, running, connection)
     assignment = registry.assignment(declared.name)
-    names = current().extensions.for_unknown_workers if assignment is None else assignment.extensions
+    names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
     cancel: Callable[[], bool | None] = partial(_cancel, request)
     for extension in reversed(current().extensions.select(Extension.cancel, names)):
         cancel = partial(extension.cancel, request, cancel)

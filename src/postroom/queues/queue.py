@@ -18,6 +18,8 @@ P = TypeVar("P")
 
 STEPS_SUFFIX: Final = ".steps"
 """Appended to the name of a flow's queue to name the queue of its parallel steps."""
+SIGNALS_SUFFIX: Final = ".signals"
+"""Appended to the name of a flow's queue to name the queue of its notifications, timeouts and cancellations."""
 
 MAX_KEY_BYTES: Final = 255
 """Bytes in UTF-8. A longer key is replaced by its hash."""
@@ -256,10 +258,14 @@ class PayloadKey:
                 f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} is {value!r}, "
                 "and a key is text or a whole number"
             )
-        text = str(value)
-        encoded = text.encode()
-        if len(encoded) <= MAX_KEY_BYTES:
-            return text
-        import hashlib  # seldom needed
+        return bounded_key(str(value))
 
-        return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
+
+def bounded_key(text: str) -> str:
+    """Returns a key, or its hash if it is too long."""
+    encoded = text.encode()
+    if len(encoded) <= MAX_KEY_BYTES:
+        return text
+    import hashlib  # seldom needed
+
+    return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()

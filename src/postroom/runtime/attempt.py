@@ -15,10 +15,12 @@ class Attempt(Struct, eq=False):
 
     ``messages`` are the events as the broker stores them, with Postroom's own headers. ``payload`` is the worker's
     argument: a list for a batch worker. ``clock`` returns seconds since the epoch, and runs ahead in tests.
-    ``restart_time_limit`` gives a synchronous worker its whole time limit again.
+    ``restart_time_limit`` gives the worker its whole time limit again, or so many seconds. ``is_stopping`` returns
+    whether the process waits for this attempt so that it can exit.
 
-    An extension may set two flags. ``checkpointed``: this attempt has stored progress, so earlier failures no longer
-    count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its result.
+    An extension may set three fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
+    longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
+    result. ``max_attempts`` replaces that of the queue if this attempt fails.
     """
 
     queue: str
@@ -26,9 +28,11 @@ class Attempt(Struct, eq=False):
     events: tuple[Event, ...]
     payload: Any
     clock: Callable[[], float]
-    restart_time_limit: Callable[[], None]
+    restart_time_limit: Callable[..., None]
+    is_stopping: Callable[[], bool] = lambda: False
     checkpointed: bool = False
     result_deferred: bool = False
+    max_attempts: int | None = None
 
 
 running: ContextVar[Attempt | None] = ContextVar("postroom_attempt", default=None)

@@ -4,11 +4,13 @@ results.
 ``postroom.django`` implements it. In other programs ``Runtime.database`` is None.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Protocol, TypeVar
 
 from postroom.brokers.base import ResultsTable
 from postroom.wire.message import Message
+
+T = TypeVar("T")
 
 
 class Inbox(Protocol):
@@ -41,6 +43,12 @@ class ApplicationDatabase(Protocol):
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
+
+    def in_transaction(self) -> bool:
+        """Returns whether a publish or a cancellation on this thread would wait for a commit."""
+
+    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+        """Calls a blocking function from an async worker, on a thread where it may use the databases."""
 
     def open_transactions(self) -> int:
         """Returns how many transactions are open on this thread, whether nested or on several databases."""

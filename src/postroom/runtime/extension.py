@@ -88,6 +88,10 @@ class Extension:
         """Returns a context manager that surrounds everything that is done for an event or a batch."""
         return nullcontext()
 
+    def has_begun(self, queue: str, message: Message) -> bool:
+        """Returns whether an event that has expired must run nevertheless, because it continues earlier work."""
+        return False
+
     def admit(self, queue: str, message: Message) -> None:
         """Inspects an event before it is decoded. An exception fails the event as if its worker had raised it."""
 

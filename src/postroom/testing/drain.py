@@ -8,7 +8,7 @@ from contextlib import closing
 from msgspec import structs
 
 from postroom.brokers.base import Delivery
-from postroom.brokers.memory import MemoryBroker
+from postroom.brokers.memory import MemoryBroker, QueuedEvent
 from postroom.consumer.in_flight import InFlightEvent
 from postroom.consumer.inline import InlineConsumer, InlineOutcome
 from postroom.consumer.log import Log
@@ -18,10 +18,11 @@ from postroom.executor.executor import declaration_of
 from postroom.executor.failure import Undecodable
 from postroom.executor.protocol import Failed, QueueDeclaration
 from postroom.executor.runner import QueueRunner
+from postroom.extensions.flows.messages import TIMER_PREFIX
 from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
 from postroom.queues.assign import Assignment, WorkerKind
-from postroom.queues.queue import Throttle
+from postroom.queues.queue import SIGNALS_SUFFIX, Throttle
 
 from .application import django_is_used
 from .drained import Drained
@@ -37,16 +38,18 @@ class NotConsumed(PostroomError):
 
 
 class Drain(InlineConsumer):
-    """Runs the workers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run."""
+    """Runs the workers once until the queues, or the queue ``only``, are empty. Calls ``commit`` after each run.
+    Without ``timeouts``, the timers of flows' waits are held back."""
 
     def __init__(
-        self, broker: MemoryBroker, raises: bool, commit: Callable[[], None], only: str | None = None
+        self, broker: MemoryBroker, raises: bool, commit: Callable[[], None], only: str | None, timeouts: bool
     ) -> None:
         self.broker = broker
         self.drained = Drained()
         self._raises = raises
         self._commit = commit
         self._only = only
+        self._held: list[tuple[str, QueuedEvent]] | None = None if timeouts else []  # the timers of waits
         self._existing: list[str] = []  # queues in the broker
         self._runs = 0
         self._error: BaseException | None = None
@@ -60,8 +63,13 @@ class Drain(InlineConsumer):
     def drain(self) -> Drained:
         """Raises what a worker or a function of ``on_buried`` raised, and PostroomError if events keep coming."""
         with self.broker.frozen(), closing(self._loop):
-            self._loop.run_until_complete(self.open([]))
-            self.run()
+            try:
+                self._hold_timers()
+                self._loop.run_until_complete(self.open([]))
+                self.run()
+            finally:
+                for queue, timer in self._held or ():
+                    self.broker.put(queue, [timer.message], timer.since - self.broker.clock())
         if self._error is not None:
             raise self._error
         if self._only is None:
@@ -70,6 +78,18 @@ class Drain(InlineConsumer):
             ]
             self.drained.left = sum(figures.ready + (figures.delayed or 0) for figures in others)
         return self._counted()
+
+    def _hold_timers(self) -> None:
+        if self._held is None:
+            return
+        for name in self.broker.queues():
+            if name.endswith(SIGNALS_SUFFIX):
+                with self.broker.lock:
+                    queue = self.broker.queue(name)
+                    for events in (queue.ready, queue.delayed):
+                        timers = [each for each in events if each.message.id.startswith(TIMER_PREFIX)]
+                        events[:] = [each for each in events if each not in timers]
+                        self._held += [(name, each) for each in timers]
 
     def _counted(self) -> Drained:
         counts = self._log.metrics.counts.values()
@@ -97,6 +117,7 @@ class Drain(InlineConsumer):
             )
         self._runs += 1
         super().consume(queue, events)
+        self._hold_timers()
         for (event, *_), outcome, error in self.outcomes:
             if isinstance(error, KeyboardInterrupt):
                 self._fail(error)

@@ -35,11 +35,11 @@ class PostroomMixin:
     def revoked(self) -> list[str]:
         return _room().revoked()
 
-    def drain(self, raises: bool = True) -> "Drained":
-        return _room().drain(raises)
+    def drain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+        return _room().drain(raises, timeouts=timeouts)
 
-    async def adrain(self, raises: bool = True) -> "Drained":
-        return await _room().adrain(raises)
+    async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> "Drained":
+        return await _room().adrain(raises, timeouts=timeouts)
 
 
 def _room() -> "Room":

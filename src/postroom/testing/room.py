@@ -17,7 +17,7 @@ from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.runtime import Runtime, current, override, swap
 from postroom.wire.codec import parse
-from postroom.wire.headers import text
+from postroom.wire.headers import RUNNER, text
 from postroom.wire.message import Message
 
 from .application import django_is_used, load_workers, worker_context
@@ -92,33 +92,34 @@ class Room:
         self._commit()
         return list(self._revoked)
 
-    def drain(self, raises: bool = True) -> Drained:
+    def drain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """Runs the workers in this process until no event is left.
 
         JSON, middleware, retries and dead letters work as in production. Delayed and retried events run at once, in
         order. There are no time limits. Raises the first exception of a worker, after the event was rescheduled or
         buried; with ``raises=False`` only counts it. Raises PostroomError after 10,000 runs, and on a running event
         loop: use ``adrain`` there.
+
+        With ``timeouts=False``, a flow's wait does not time out, so that the test can notify the flow afterwards.
         """
         if asyncio._get_running_loop() is not None:
             raise PostroomError("drain() would block the running event loop: await adrain() instead")
         load_workers()
         self._commit()
-        return self._drain(raises)
+        return self._drain(raises, timeouts=timeouts)
 
-    def _drain(self, raises: bool, only: str | None = None) -> Drained:
-        return worker_context().run(
-            (FaultyDrain if Faults.active else Drain)(self._broker, raises, self._commit, only).drain
-        )
+    def _drain(self, raises: bool, only: str | None = None, timeouts: bool = True) -> Drained:
+        kind = FaultyDrain if Faults.active else Drain
+        return worker_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
 
-    async def adrain(self, raises: bool = True) -> Drained:
+    async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """``drain`` for async tests. It runs on another thread: in Django on the one that has the test's
         transaction."""
         if django_is_used():
             from asgiref.sync import sync_to_async
 
-            return await sync_to_async(self.drain)(raises)
-        return await asyncio.to_thread(self.drain, raises)
+            return await sync_to_async(self.drain)(raises, timeouts=timeouts)
+        return await asyncio.to_thread(self.drain, raises, timeouts=timeouts)
 
     def answer(self, queue: str, identity: str) -> None:
         """Answers a request of the tested code: drains its queue now. An exception of the worker is the answer."""
@@ -139,8 +140,8 @@ class Room:
                     self._live.append(LiveEvent(payload, to.split(), text(each.headers, LATEST) or None))
         elif queue == REVOKED:
             self._revoked += [user for each in messages if isinstance(user := parse(each.body), str)]
-        else:
-            self._published += [(queue, message.body) for message in messages]
+        else:  # the events that resume a flow are Postroom's own
+            self._published += [(queue, message.body) for message in messages if RUNNER not in message.headers]
 
     def _commit(self) -> None:
         self._transaction.commit()

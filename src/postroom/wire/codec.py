@@ -21,7 +21,7 @@ MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     """Converts an instance of a subclass, such as Django's SafeString or numpy's float64, to a type that msgspec
     accepts."""
     if isinstance(value, str):
@@ -39,7 +39,7 @@ class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
-_encode = msgspec.json.Encoder(enc_hook=_plain).encode
+_encode = msgspec.json.Encoder(enc_hook=plain).encode
 
 
 class BadBody(Exception):

@@ -28,7 +28,7 @@ LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the l
 CANCELS: Final = "postroom-cancels"  # True: its worker does not run, now or later, for an event with this id
 
 STEP: Final = "postroom-step"  # the flow's step that gets the worker's result
-RUNNER: Final = "postroom-runner"  # identifies the one event that may resume a flow after a wait
+RUNNER: Final = "postroom-runner"  # the token of an event that Postroom has published to resume a flow
 
 REPLY_TO: Final = "postroom-reply-to"  # the address for the reply: the event is a request
 CORRELATION: Final = "postroom-correlation-id"  # the id that the reply carries, if not the event's

@@ -28,7 +28,6 @@ from postroom import (
 )
 from postroom.brokers.base import SweepAction
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
-from postroom.extensions.flows import cancelling
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate import dead
@@ -312,7 +311,7 @@ def test_a_notification_is_remembered_as_long_as_its_flow(postroom: Room, monkey
         "postroom.extensions.results.results.time", SimpleNamespace(time=lambda: now, monotonic=lambda: now)
     )
     results("shop").clean()
-    assert results("shop").of(early) == []
+    assert results("shop").steps_of(early) == []
     notify_flow("shop", alive, "rated", 1)
     postroom.drain()
     assert returned == [5, 5, 1]
@@ -342,7 +341,6 @@ def test_a_new_flow_may_have_the_id_of_one_that_was_deleted(postroom: Room) -> N
     def sell(run: Run, order: int) -> None:
         run.each(note, ["pack", "send"])
 
-    assert not cancelling.alive("shop", "order-7")  # what a late step of the old one asks
     queue_json_publish("shop", 7, event_id="order-7")
     assert postroom.drain().buried == 0
     assert sorted(done) == ["pack", "send"]
@@ -403,13 +401,14 @@ def test_a_function_that_was_renamed(postroom: Room, monkeypatch: pytest.MonkeyP
 
 
 def test_what_cannot_be_a_flow_is_refused() -> None:
-    async def asynchronous(run: Run) -> None: ...
+    async def generator(run: Run):
+        yield
 
     def three(run: Run, one: int, two: int) -> None: ...
 
     def without(order: int) -> None: ...
 
-    for wrong in (asynchronous, three, without):
+    for wrong in (generator, three, without):
         with pytest.raises(DeclarationError, match="cannot be a flow"):
             flow("wrong")(wrong)
     with pytest.raises(DeclarationError, match=r"write @flow\(QUEUE\)"):
@@ -520,7 +519,6 @@ def test_parallel_steps_end_with_their_flow(postroom: Room) -> None:
         run.each(cancel_at_2, range(6))
 
     queue_json_publish("shop", 7, event_id="order-7")
-    cancelling._last_alive.at = 0.0
     postroom.drain()
     assert done == ["0", "1", "2"]
 
@@ -529,7 +527,6 @@ def cancel_at_2(number: int) -> None:
     done.append(str(number))
     if number == 2:
         assert cancel_event("shop", "order-7") is True
-        cancelling._last_alive.at = 0.0
 
 
 def test_flows_of_different_queues_may_have_the_same_id(postroom: Room) -> None:
@@ -693,6 +690,6 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
     started = results("shop")
     started.add("order-7", "", 0, FlowState.RUNNING, "@5.0", b"null")
     queue_json_publish("shop", 7, event_id="order-7")
-    monkeypatch.setattr("postroom.extensions.flows.run.STALL_TIMEOUT", 0.0)
+    monkeypatch.setattr("postroom.extensions.flows.journal.STALL_TIMEOUT", 0.0)
     postroom.drain()
     assert done == ["pay"]

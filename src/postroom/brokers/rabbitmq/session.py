@@ -184,8 +184,11 @@ class RabbitMQSession(Session):
         return delivery.tag.subscription.holds(delivery.tag) and await self._notes.write(delivery)
 
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
-        """Deletes the events that were cancelled, and returns the others."""
-        gone = [each for each in deliveries if CancelledEvent(each.queue, each.message.id) in self._cancelled.known]
+        """Deletes the events that were cancelled, and returns the others. An event that continues the work of another
+        has the same id, and must run even then."""
+        known = self._cancelled.known
+        gone = [each for each in deliveries if CancelledEvent(each.queue, each.message.id) in known]
+        gone = [each for each in gone if h.RUNNER not in each.message.headers]
         for delivery in gone:
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, delivery.message.id)
         self.ack(gone)

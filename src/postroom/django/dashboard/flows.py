@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.flows.flow import notify_flow
+from postroom.extensions.flows.signals import notify_flow
 from postroom.operate import dead, flow_details, flows
 from postroom.operate.flow_details import Details
 from postroom.operate.formatting import moment, span

@@ -1,6 +1,10 @@
 """Flows: durable workflows. Each finished step is checkpointed, so an interrupted flow resumes after it.
 
-A flow is an event. Its worker replays the function from the top, and finished steps return their checkpoints from the
-table ``results``. To wait, the function is unwound, and the event is either delayed, or acknowledged and published
-again later. ``run`` implements this, and ``steps`` runs the steps that are separate events.
+A flow is started by an event. Its worker replays the function from the top, and finished steps return their
+checkpoints from the table ``results``. To wait, the function is unwound and the event is acknowledged. A later event
+with the same id, a *wake-up*, resumes the flow.
+
+``machine`` decides which event may run a flow, and ``store`` carries out its decisions. ``execution`` is one replay
+of the function, and ``run`` is its public face. ``history`` matches calls to checkpoints. ``steps`` runs the steps
+that are separate events, and ``signals`` delivers notifications, timeouts and cancellations.
 """

@@ -1,68 +1,93 @@
-"""Cancels flows, and tells their parallel steps that they are no longer needed."""
+"""What ``cancel_event`` does for a flow, and for an event that a flow waits for."""
 
-import threading
-import time
+import logging
+from collections.abc import Callable
+from threading import TIMEOUT_MAX
+from typing import Final
 
-import msgspec
-from msgspec import Struct
-
-from postroom.extensions.results.results import DEFAULT_RETENTION, Results
-from postroom.extensions.results.retrying import retrying_results
-from postroom.extensions.results.states import ENDED, FlowState
+from postroom.brokers.base import Broker
+from postroom.errors import BrokerError, SettingsError
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import NOT_ENDED
+from postroom.publish.publish import send
+from postroom.queues.queue import SIGNALS_SUFFIX
+from postroom.runtime.extension import CancelRequest
+from postroom.runtime.runtime import broker, current
+from postroom.threads import apart
 from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 
+from . import signals
 from .failure import Failure
-from .step_key import step_key_in
-from .steps import store_failure
-from .waiting import Waiting
+from .messages import Cancellation, message_for
+from .step_key import ID_PREFIX, step_key_of
+from .store import FlowStore
+
+log = logging.getLogger("postroom")
+
+TRANSACTION_TIMEOUT: Final = 2.0
+"""Seconds for which a cancellation in a transaction waits for the broker, if it has to ask."""
 
 
-class Cancellation(Struct, tag="cancellation"):
-    """The payload of an event that cancels a waiting flow."""
+def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+    """Implements ``Extension.cancel``."""
+    queue, event_id, database = request.queue, request.event_id, current().database
+    if request.connection is None and (database is None or not database.in_transaction()):
+        if not _may_have_flow(queue, event_id):
+            return _cancel_item(broker(), queue, event_id, proceed) if event_id.startswith(ID_PREFIX) else proceed()
+        return cancel(broker(), queue, event_id, request.running, proceed)
+    # The cancellation takes effect at the commit, so a worker carries it out.
+    answer = proceed()
+    if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
+        signal = message_for(Cancellation(event_id, request.running, repeat=True))
+        send(queue + SIGNALS_SUFFIX, [signal], 0.0, True, None, request.connection)
+    return answer
 
-    flow: str
+
+def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Callable[[], bool | None]) -> bool | None:
+    """Cancels a flow that has begun. Otherwise it calls ``proceed``, which cancels the event in the broker."""
+    results = results_beside(its, queue)
+    if results is None:
+        return proceed()
+    row = results.one(event_id)
+    if row is not None and row.state in NOT_ENDED:
+        store = FlowStore(queue, its)
+        stored = store.load(event_id)
+        return stored is not None and signals.cancel_now(store, event_id, running, stored)
+    answer = _cancel_item(its, queue, event_id, proceed) if event_id.startswith(ID_PREFIX) else proceed()
+    if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
+        # The flow has begun just now, and the broker may have deleted the event that it needs.
+        signal = message_for(Cancellation(event_id, running, repeat=True))
+        store = FlowStore(queue, its)
+        store.publish(store.signals, lambda: [signal])
+    return answer
 
 
-def cancellation_of(flow: str) -> Message:
-    """Returns the event that cancels a flow. It is built by hand, because this process may not have declared the
-    queue of the flow's steps."""
-    return Message(new_id(), msgspec.json.encode(Cancellation(flow)), {h.URGENT: True}, time.time())
+def _cancel_item(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
+    """Cancels the event of a step, and fails that step if the broker can say which one it is."""
+    found = its.find(queue, event_id)
+    answer = proceed()
+    if answer and found is not None and h.STEP in found.headers:
+        key = step_key_of(event_id, found.headers)
+        FlowStore(key.queue, its).fail_item(key, Failure("EventCancelled", "its event was cancelled"))
+    return answer
 
 
-def cancel(stored: Results, flow: str) -> bool:
-    """Cancels a waiting flow, and returns False if it is not waiting. A child flow also fails its parent's step."""
-    row = stored.one(flow)
-    if row is None or not stored.change_own(flow, FlowState.WAITING, FlowState.CANCELLED, b"null", DEFAULT_RETENTION):
+def _may_have_flow(queue: str, event_id: str, timeout: float = TIMEOUT_MAX) -> bool:
+    """Returns whether the queue's worker is a flow. A process that has not imported the worker asks the broker
+    whether it has checkpoints of this event, or a queue for signals."""
+    if queue in current().registry.assignments:
+        return signals.has_flow(queue)
+
+    def ask() -> bool:
+        results = None if broker().results is None else results_beside(broker(), queue)
+        if results is None:
+            return False
+        row = results.one(event_id)
+        return (row is not None and row.state in NOT_ENDED) or queue + SIGNALS_SUFFIX in broker().queues()
+
+    try:
+        return apart(ask, "postroom-cancel", timeout)
+    except (BrokerError, SettingsError, TimeoutError) as error:  # a transaction must work without the broker
+        why = str(error) or "the broker does not answer"
+        log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, why)
         return False
-    stored.forget_steps(flow)
-    headers = msgspec.json.decode(row.body, type=Waiting).event.headers
-    if h.STEP in headers:
-        store_failure(step_key_in(headers), Failure("EventCancelled", "the flow was cancelled"))
-    return True
-
-
-def also_cancel(stored: Results, flow: str, cancelled: bool | None) -> bool | None:
-    """Cancels the flow of an event, if it has one. ``cancelled`` is the result of ``Broker.cancel`` for the event,
-    and the return value is the result for both."""
-    if stored.one(flow) is None:
-        return cancelled
-    if cancelled:
-        stored.set_own(flow, FlowState.CANCELLED, "", b"null", DEFAULT_RETENTION)
-        return True
-    return cancel(stored, flow) or cancelled
-
-
-def alive(queue: str, flow: str) -> bool:
-    """Returns whether the flow has not ended. A positive answer is cached for a second."""
-    now = time.monotonic()
-    if (queue, flow) == getattr(_last_alive, "flow", None) and now - _last_alive.at <= 1.0:
-        return True
-    row = retrying_results(queue).one(flow)
-    if row is None or row.state in ENDED:
-        return False  # read again each time, because a new flow may have its id
-    _last_alive.flow, _last_alive.at = (queue, flow), now
-    return True
-
-
-_last_alive = threading.local()

@@ -2,21 +2,24 @@
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any
 
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 from postroom.runtime.database import ApplicationDatabase, Inbox
 from postroom.runtime.runtime import current
-from postroom.wire.reply import encoded
 
+from .history import ONCE
 from .step_key import StepKey
 
+Encoded = tuple[bytes, str]
+"""A result as JSON, and its shape."""
 
-def in_transaction(using: str | None, key: StepKey, call: str, act: Callable[[], Any], max_bytes: int) -> bytes:
+
+def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[], Encoded], is_old: bool) -> Encoded:
     """Calls ``act`` in a transaction of the application's database that also stores its result, unless a result is
-    stored already. Returns the result as JSON of at most ``max_bytes``."""
+    stored already, and returns that result. ``unique`` identifies the step within its flow. ``is_old``: an earlier
+    version may have run the step, and stored the result under the step's name."""
     database = current().database
     if database is None:
         raise DeclarationError(
@@ -24,20 +27,31 @@ def in_transaction(using: str | None, key: StepKey, call: str, act: Callable[[],
             "and make the function idempotent"
         )
     stored, inbox = Results(database.results(using), key.queue), inbox_of(database, key.queue, using)
+    if is_old and (row := stored.one(key.flow, key.step, key.item)) is not None:
+        return row.body, ""
+    step = ONCE + unique
 
     def record(fresh: list[int]) -> None:
         # The inbox's records expire after some days, and a flow may resume much later.
-        if fresh and stored.one(key.flow, key.step, key.item) is None:
-            body = encoded(act(), max_bytes)
-            # The row expires, because a process that cancels the flow may not know this database.
-            stored.add(key.flow, key.step, key.item, StepState.STARTED, call, body, MAX_RETENTION)
+        if fresh and stored.one(key.flow, step) is None:
+            body, shape = act()
+            # The row expires, because a process that deletes the flow may not know this database.
+            stored.add(key.flow, step, 0, StepState.STARTED, shape, body, MAX_RETENTION)
 
-    inbox.recording([f"{key.flow} {key.step} {key.item}"], record)
-    row = stored.one(key.flow, key.step, key.item)
+    inbox.recording([f"{key.flow} {step}"], record)
+    row = stored.one(key.flow, step)
     if row is None:
         raise PostroomError(f"step {key.step!r} of flow {key.flow} has run, and its result is deleted already")
     inbox.tidy()
-    return row.body
+    return row.body, row.source
+
+
+def has_committed(using: str | None, key: StepKey, unique: str) -> bool:
+    """Returns whether ``in_transaction`` has stored the result of this step."""
+    database = current().database
+    return (
+        database is not None and Results(database.results(using), key.queue).one(key.flow, ONCE + unique) is not None
+    )
 
 
 @cache
@@ -46,10 +60,9 @@ def inbox_of(database: ApplicationDatabase, queue: str, using: str | None) -> In
     return database.inbox(queue, using)
 
 
-def forget(stored: Results, queue: str, flow: str, using: str | None, transactions: bool) -> None:
-    """Deletes the checkpoints of an ended flow. With ``transactions``, also those in the application's database."""
-    stored.forget_steps(flow)
-    if transactions and (database := current().database) is not None:
-        its = Results(database.results(using), queue)
-        its.forget_steps(flow)
-        its.clean()
+def forget(queue: str, flow: str, using: str | None, prefix: str = "") -> None:
+    """Deletes the rows of a flow's steps in the application's database, or those whose name has this prefix."""
+    if (database := current().database) is not None:
+        stored = Results(database.results(using), queue)
+        stored.forget_steps(flow, prefix)
+        stored.clean()

@@ -1,32 +1,27 @@
 """How flows attach to the core."""
 
-import logging
+import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
-import msgspec
-
-from postroom.errors import BrokerError, SettingsError
-from postroom.extensions.results.results import MAX_RETENTION, results
-from postroom.extensions.results.retrying import retrying_results
-from postroom.extensions.results.states import NOT_ENDED, FlowState
-from postroom.policy.verdict import FailedAttempt
-from postroom.publish.publish import send
+from postroom.extensions.results.outcomes import check_table
+from postroom.extensions.results.states import FlowState
+from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
-from postroom.queues.queue import STEPS_SUFFIX
+from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt
-from postroom.runtime.extension import CancelRequest, Extension
-from postroom.runtime.runtime import broker
+from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.threads import apart
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
-from . import steps
-from .cancelling import also_cancel, cancellation_of
+from . import cancelling, steps
 from .failure import Failure
+from .machine import Action, Buried, Dropped, token_of
+from .signals import has_flow
 from .step_key import step_key_in
-
-log = logging.getLogger("postroom")
+from .store import FlowStore
 
 STORE_TIMEOUT: Final = 30.0
 
@@ -34,51 +29,79 @@ STORE_TIMEOUT: Final = 30.0
 class Flows(Extension):
     """The extension for the queue of a flow, and for any event that is a step of one."""
 
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Raises PostroomError if there is no table for checkpoints, so that no flow begins."""
+        check_table(queue)
+        return handler
+
+    def has_begun(self, queue: str, message: Message) -> bool:
+        return has_flow(queue) and _off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
+
+    def admit(self, queue: str, message: Message) -> None:
+        """Drops the event of a step that has a result already, or whose flow has gone on without it."""
+        if h.STEP not in message.headers or h.RUNNER in message.headers:
+            return
+        key = step_key_in(message)
+        parent = FlowStore(key.queue)
+        if parent.wants(key):
+            return
+        child = FlowStore(queue).load(message.id) if has_flow(queue) else None
+        if child is None or (child.state is FlowState.DEAD and child.runner not in ("", token_of(message))):
+            # ``on_failure`` wakes the flow, in case an earlier delivery has died before it could.
+            raise Drop(f"flow {key.flow} of {key.queue} has the result of this step, or no longer waits for it")
+
     def on_result(self, attempt: Attempt, result: Any) -> None:
         (message,) = attempt.messages
         if h.STEP in message.headers:
             steps.store_result(message, result, registry.queue(attempt.queue).max_bytes)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
-        """Fails a step whose event is dropped, because its flow would otherwise wait for ever."""
-        if failed.kind.discards and h.STEP in message.headers:
+        """Ends the flow or fails the step of an event that is discarded, because nothing else would."""
+        if _is_acknowledged(message, failed):
             failure = Failure(failed.kind.capitalize(), failed.error)
-            # Django allows no database access on the thread of an event loop.
-            apart(lambda: steps.store_failure(step_key_in(message.headers), failure), "postroom-step", STORE_TIMEOUT)
+            is_interrupted = failed.kind is FailureKind.CANCELLED
+            # The consumer may bury an interrupted event instead, and does so for the dashboard's "stop".
+            arrived = Buried(message, "it was stopped") if is_interrupted else Dropped(message)
+            _off_the_loop(partial(_discard, queue, arrived, failure, unless_cancelled=is_interrupted))
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
-        headers = message.headers
-        reason = h.text(headers, h.REASON)
-        retrying_results(queue).change_own(
-            message.id, FlowState.RUNNING, FlowState.DEAD, msgspec.json.encode(reason), MAX_RETENTION
-        )
-        if h.STEP in headers:
-            error, _, text = (h.text(headers, h.LAST_ERROR) or reason).partition(": ")
-            steps.store_failure(step_key_in(headers), Failure(error, text, h.text(headers, h.TRACEBACK)))
+        reason = h.text(message.headers, h.REASON)
+        error, _, text = (h.text(message.headers, h.LAST_ERROR) or reason).partition(": ")
+        _discard(queue, Buried(message, reason), Failure(error, text, h.text(message.headers, h.TRACEBACK)))
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
-        """Ends the flow too. A flow that waits has no event that the broker could cancel."""
-        cancelled = proceed()
-        if not _has_flow(request.queue, request.event_id):
-            return cancelled
-        if cancelled is not None:
-            return also_cancel(results(request.queue), request.event_id, cancelled)
-        # The cancellation takes effect at a commit, or the broker cannot tell. So a worker ends the flow later.
-        send(request.queue + STEPS_SUFFIX, [cancellation_of(request.event_id)], 0.0, True, None, request.connection)
-        return None
+        return cancelling.cancel_event(request, proceed)
 
 
-def _has_flow(queue: str, event_id: str) -> bool:
-    """Returns whether the queue's worker is a flow. A process that has not imported the worker asks the broker
-    whether it has checkpoints of this event, or a queue for steps."""
-    if queue in registry.assignments():
-        return queue + STEPS_SUFFIX in registry.assignments()
-    try:
-        if broker().results is None:
-            return False
-        row = results(queue).one(event_id)
-        return (row is not None and row.state in NOT_ENDED) or queue + STEPS_SUFFIX in broker().queues()
-    except (BrokerError, SettingsError) as error:  # a cancellation through the outbox must work without the broker
-        log.warning("if %s has a flow that waits, it is not cancelled: import its module here (%s)", queue, error)
-        return False
+def _is_acknowledged(message: Message, failed: FailedAttempt) -> bool:
+    """Returns whether the consumer will neither retry nor bury an event. A request's error is its reply."""
+    if failed.kind.discards or h.REPLY_TO not in message.headers:
+        return failed.kind.discards
+    if failed.kind is FailureKind.RETRY:
+        return time.time() + failed.after >= (h.moment(message.headers, h.DEADLINE) or float("inf"))
+    return failed.kind is not FailureKind.BURY
+
+
+def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_cancelled: bool = False) -> None:
+    event = arrived.event
+    if has_flow(queue):
+        store = FlowStore(queue)
+        stored = store.load(event.id)
+        if unless_cancelled and stored is not None and stored.record.cancellation:
+            return  # the cancellation's signal resumes the flow
+        stored, action = store.apply(event.id, stored, arrived)
+        if action is not Action.REPORT:
+            return
+        if stored is not None and stored.state is FlowState.CANCELLED:
+            store.results.forget_steps(event.id)
+    if h.STEP in event.headers:
+        key = step_key_in(event)
+        FlowStore(key.queue).fail_item(key, failure)
+
+
+def _off_the_loop(act: Callable[[], Any]) -> Any:
+    """Calls ``act`` on another thread if an event loop runs on this one, where Django allows no database access."""
+    import asyncio
+
+    return act() if asyncio._get_running_loop() is None else apart(act, "postroom-step", STORE_TIMEOUT)

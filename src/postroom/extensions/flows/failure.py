@@ -1,12 +1,14 @@
 """The stored form of a step's final failure."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from postroom.errors import StepFailed
 from postroom.queues import exception_text
-from postroom.queues.signals import Bury, TimeLimitReached
+from postroom.queues.retry_rule import RetryRule, rule_for
+from postroom.queues.signals import Bury, Signal, TimeLimitReached
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
 """The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""
@@ -32,8 +34,22 @@ class Failure(msgspec.Struct, frozen=True):
         return failed
 
 
+CANCELLED: Final = Failure("EventCancelled", "the flow was cancelled")
+
+
 def failure_of(error: BaseException) -> Failure:
     """Returns the stored form of an exception. For a ``Bury`` with a cause, it describes the cause."""
     if isinstance(error, Bury) and error.__cause__ is not None:
         error = error.__cause__
     return Failure(exception_text.name_of(error), exception_text.text(error), exception_text.of_worker(error))
+
+
+def is_last(
+    error: BaseException, rules: Mapping[type[Exception], RetryRule], attempt: int, max_attempts: int, own: int | None
+) -> bool:
+    """Returns whether this exception fails a step for good. Of the signals, only ``Bury`` does. ``max_attempts`` is
+    that of the queue, and ``own`` that of the step. A rule for the exception overrides both."""
+    rule = rule_for(error, rules)
+    if isinstance(error, Signal) or rule.drop:
+        return isinstance(error, Bury)
+    return attempt >= (rule.max_attempts or own or max_attempts)

@@ -1,32 +1,88 @@
-"""Inspects the functions of steps: their import paths, and the types of their arguments and results."""
+"""Inspects the functions of steps: their identities, and the types of their arguments and results."""
 
+import dis
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
 from pkgutil import resolve_name
-from typing import Any, Final, get_type_hints
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, get_type_hints
 
 import msgspec
 
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import project
 from postroom.queues.signals import NeedsNewerCode
-from postroom.wire.codec import Codec
 
-_encode = msgspec.json.Encoder(enc_hook=lambda value: type(value).__qualname__, order="deterministic").encode
+from .values import ANY, ValueType, encoded, restored
+
+
+def name_of(function: Callable[..., Any]) -> str:
+    return getattr(function, "__qualname__", None) or type(function).__name__
+
+
+def location_of(function: Callable[..., Any]) -> str:
+    """Returns where a function is defined, such as ``shop.flows:charge``. For a callable object, that is its
+    class."""
+    defined = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
+
+
+def identity_of(function: Callable[..., Any]) -> str:
+    """Returns a function's location. If other functions can share that, a space and a hash follow, which covers a
+    lambda's code, the functions that a closure calls, and the class of a bound method."""
+    parts: list[str] = []
+    owner = getattr(function, "__self__", None)
+    if owner is not None and not isinstance(owner, ModuleType):
+        parts.append((owner if isinstance(owner, type) else type(owner)).__qualname__)
+    if isinstance(function, FunctionType) and "<" in function.__qualname__:
+        if function.__name__ == "<lambda>":
+            parts.append(_vocabulary(function.__code__))
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # the variable has no value yet
+                if inspect.isfunction(cell.cell_contents):
+                    parts.append(cell.cell_contents.__qualname__)
+    location = location_of(function)
+    return f"{location} {blake2b(repr(parts).encode(), digest_size=6).hexdigest()}" if parts else location
+
+
+@lru_cache(1000)
+def _vocabulary(code: CodeType) -> str:
+    """Returns the names and constants in a lambda. Unlike its bytecode, they are the same in every Python version."""
+    words: set[object] = set(code.co_freevars)
+    for each in _nested(code):
+        words.update(each.co_names)
+        for constant in each.co_consts:
+            for value in constant if isinstance(constant, tuple | frozenset) else (constant,):
+                if type(value) in (str, bytes, int, float):
+                    words.add(value)
+        words.update(step.argval for step in dis.get_instructions(each) if step.opname == "LOAD_SMALL_INT")
+    return " ".join(sorted(map(repr, words)))
+
+
+def _nested(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _nested(constant)
+
+
+def exists(location: str) -> bool:
+    """Returns whether a function is defined at this location. An alias of a renamed or moved one does not count."""
+    outer, is_local, _ = location.partition(".<locals>.")
+    found, name = _found(outer), location.partition(":")[2]
+    if not is_local:
+        return found is not None and location_of(found) == location
+    code = getattr(inspect.unwrap(found), "__code__", None) if found is not None else None
+    return code is not None and any(each.co_qualname == name for each in _nested(code))
 
 
 def reference(function: Callable[..., Any]) -> str:
-    """Returns the function's import path, such as ``shop.flows:charge``. Empty if it has none, as for a lambda."""
-    path = f"{getattr(function, '__module__', '')}:{getattr(function, '__qualname__', '')}"
+    """Returns the path by which other processes can import the function. Empty if it has none, as for a lambda."""
+    path = location_of(function)
     return path if _found(path) is function else ""
-
-
-def exists(path: str) -> bool:
-    """Returns whether a function is still defined at this import path. An alias of a renamed one does not count."""
-    found, name = _found(path), path.partition(":")[2]
-    return found is not None and getattr(found, "__qualname__", name) == name
 
 
 def function_at(path: str) -> Callable[..., Any]:
@@ -48,58 +104,66 @@ def _found(path: str) -> Any:
         return None
 
 
-def digest(function: str, arguments: Any) -> str:
-    """Returns the fingerprint of a call: the function's import path, and a hash of the arguments. For an argument
-    that is not JSON, only its type is hashed."""
-    return f"{function} {blake2b(_encode(arguments), digest_size=12).hexdigest()}"
-
-
-@lru_cache(1000)
-def _type(function: Callable[..., Any], name: str) -> Codec[Any]:
-    """Returns the codec for a parameter's annotation, or for that of the result if ``name`` is ``return``."""
-    try:
-        hints = get_type_hints(function)
-    except NameError as error:
-        raise DeclarationError(f"the annotations of {function.__qualname__} cannot be read: {error}") from error
-    try:
-        return Codec(hints[name]) if name in hints else ANY
-    except DeclarationError as error:
-        what = "result" if name == "return" else f"parameter {name!r}"
-        raise DeclarationError(f"the {what} of step {function.__qualname__}: {error}") from error
-
-
-ANY: Final[Codec[Any]] = Codec(Any)
-"""The codec for parameters and results without an annotation."""
-
-
-def check(function: object) -> None:
+def check(function: object, may_be_async: bool) -> None:
     """Raises DeclarationError if the object cannot be called as a step."""
     if isinstance(function, partial):
         function = function.func
     name = getattr(function, "__qualname__", None) or f"{function!r:.80}"
     if not callable(function):
+        if inspect.iscoroutine(function):
+            function.close()
         raise DeclarationError(
             f"a step is a function, and this is {name}. Give the function itself, and not what it returns: "
             "run.step(charge, order), or run.all(partial(charge, order))"
         )
-    if inspect.iscoroutinefunction(function):
-        raise DeclarationError(f"{name} is async, and the steps of a flow are plain functions")
+    if not may_be_async and is_async(function):
+        raise DeclarationError(
+            f"{name} is async, so it can only be a step of an async flow, and cannot run once in a transaction"
+        )
 
 
-def result_type(function: Callable[..., Any]) -> Codec[Any]:
-    """Returns the codec for the function's result. Raises DeclarationError if its type cannot be JSON."""
+def is_async(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+@lru_cache(1000)
+def _type(function: Callable[..., Any], name: str) -> ValueType:
+    """Returns the type of a parameter, or that of the result if ``name`` is ``return``."""
+    try:
+        hints = get_type_hints(function)
+    except NameError as error:
+        raise DeclarationError(f"the annotations of {name_of(function)} cannot be read: {error}") from error
+    try:
+        return ValueType(hints[name]) if name in hints else ANY
+    except DeclarationError as error:
+        what = "result" if name == "return" else f"parameter {name!r}"
+        raise DeclarationError(f"the {what} of step {name_of(function)}: {error}") from error
+
+
+def result_type(function: Callable[..., Any]) -> ValueType:
+    """Returns the type of the function's result. Raises DeclarationError if it cannot be JSON."""
     try:
         return _type(function, "return")
-    except TypeError:  # it cannot be hashed
+    except TypeError:  # it cannot be hashed, or has no annotations
         return ANY
 
 
-def typed(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-    """Converts JSON arguments to the types in the function's annotations. Raises TypeError if they do not fit its
-    signature, and BadBody if they do not fit the types."""
+def typed(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], shape: Any
+) -> inspect.BoundArguments:
+    """Converts JSON arguments to the types in the function's annotations, or else to those in their ``shape``. Raises
+    TypeError if they do not fit its signature, and BadBody if they do not fit the types."""
     signature = inspect.signature(function)
+    if shape is not msgspec.UNSET:
+        args, kwargs = restored([args, kwargs], shape)
     bound = signature.bind(*args, **kwargs)
     for name, value in bound.arguments.items():
         if signature.parameters[name].kind not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD):
-            bound.arguments[name] = _type(function, name).convert(value)
+            its = _type(function, name)
+            bound.arguments[name] = value if its is ANY else its.decode(*its.encode(value, 1 << 40))
     return bound
+
+
+def as_json(value: Any) -> Any:
+    """Returns a value in a form that any queue can encode, even if it contains pydantic models."""
+    return msgspec.json.decode(encoded(value, 1 << 40))

@@ -1,24 +1,40 @@
 """Identifies the step of a flow that an event's result belongs to."""
 
+from typing import Final
+
 from msgspec import Struct
 
 from postroom.wire import headers as h
-from postroom.wire.message import Headers
+from postroom.wire.message import Headers, Message
+
+ID_PREFIX: Final = "step-"
 
 
 class StepKey(Struct, frozen=True):
-    """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue."""
+    """Number ``item`` of the ``count`` results of a step. ``queue`` is the flow's queue. ``seed`` is drawn once for
+    the step and stored in its checkpoint. It is empty for an event that an earlier version has published."""
 
     queue: str
     flow: str
     step: str
     item: int
     count: int
+    seed: str = ""
 
     def header(self) -> str:
         return f"{self.item} {self.count} {self.step} {self.queue} {self.flow}"
 
 
-def step_key_in(headers: Headers) -> StepKey:
+def item_id(seed: str, item: int) -> str:
+    """Returns the id of an item's event. It is the same each time that the item is published."""
+    return f"{ID_PREFIX}{seed}-{item}"
+
+
+def step_key_of(event_id: str, headers: Headers) -> StepKey:
     item, count, step, queue, flow = h.text(headers, h.STEP).split(" ", 4)
-    return StepKey(queue, flow, step, int(item), int(count))
+    seed = event_id.removeprefix(ID_PREFIX).rpartition("-")[0] if event_id.startswith(ID_PREFIX) else ""
+    return StepKey(queue, flow, step, int(item), int(count), seed)
+
+
+def step_key_in(event: Message) -> StepKey:
+    return step_key_of(event.id, event.headers)

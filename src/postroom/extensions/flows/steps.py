@@ -1,132 +1,280 @@
 """Steps that are separate events: those of ``Run.each`` and ``Run.all``, and those in the application's queues.
 
-Such an event names its step in a header, and its worker's result is stored as the step's checkpoint. The process that
-stores the step's last result wakes the flow.
+Such an event names its step in a header, and its worker's result is stored as an item of the step's checkpoint. The
+process that stores the last item wakes the flow.
 """
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, structs
 
-from postroom.errors import DeclarationError, PublishError
-from postroom.extensions.results.results import Results
-from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results
+from postroom.brokers.base import SweepAction
+from postroom.errors import DeclarationError, PublishError, WrongPayload
+from postroom.extensions.results.retrying import retry_while_unavailable
 from postroom.extensions.results.states import StepState
 from postroom.publish.publish import headers_of, message_of, publish_now
+from postroom.queues import registry
 from postroom.queues.queue import Queue
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
+from postroom.wire.codec import BadBody
 from postroom.wire.message import Message
-from postroom.wire.reply import WrongReply, encoded
+from postroom.wire.reply import WrongReply
 
-from .exactly_once import in_transaction
-from .failure import Failure
-from .functions import function_at, reference, result_type, typed
-from .step_key import StepKey, step_key_in
-from .waiting import wake
+from .calling import call_in_thread, call_step, idempotent
+from .definition import Definition, StepOptions
+from .exactly_once import Encoded, in_transaction
+from .failure import FAILURES, Failure, failure_of, is_last
+from .functions import as_json, check, function_at, is_async, location_of, name_of, reference, result_type, typed
+from .messages import Call
+from .signals import has_flow
+from .step_key import StepKey, item_id, step_key_in
+from .store import FlowStore
+from .values import ANY, ValueType, encoded, in_order, shape_of, with_attributes
+
+log = logging.getLogger("postroom")
 
 MAX_ITEMS: Final = 100_000
-ITEMS_PER_QUERY: Final = 500
 
 
-class Call(Struct, tag="call"):
-    """The payload of a parallel step. With ``once``, the function runs in a transaction that stores its result."""
+class Items(Struct):
+    """The items of a parallel step. ``base``, ``identity`` and ``arguments`` are those of its ``StepCall``, and
+    ``decoders`` turn the results' JSON and shapes into values."""
 
-    function: str
-    args: list[Any]
-    kwargs: dict[str, Any]
-    once: bool = False
+    base: str
+    identity: str
+    arguments: Any
+    queue: Queue[Any]
+    payloads: list[Any]
+    decoders: Sequence[Callable[[bytes, str], Any]]
+    options: StepOptions
+
+    def __post_init__(self) -> None:
+        if len(self.payloads) > MAX_ITEMS:
+            raise DeclarationError(
+                f"step {self.base!r} has {len(self.payloads)} items, {MAX_ITEMS} are the most: take several at a time"
+            )
+
+    @property
+    def are_flows(self) -> bool:
+        return registry.assignment(self.queue.name) is not None and has_flow(self.queue.name)
+
+    def events(self, attempt: Attempt) -> list[Message]:
+        """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
+        urgent = h.urgent(attempt.messages[0].headers) and self.queue.order is None
+        headers = attempt.events[0].headers | headers_of(self.queue, None, urgent=urgent)
+        return [message_of(self.queue, self._portable(each), "unpublished", dict(headers)) for each in self.payloads]
+
+    def _portable(self, payload: Any) -> Any:
+        if not isinstance(payload, Call):
+            return payload
+        arguments = [payload.args, payload.kwargs]
+        with suppress(WrongReply, WrongPayload):  # the queue's codec says better what is wrong
+            args, kwargs = as_json(arguments)
+            max_attempts, timeout = self.options.max_attempts or UNSET, self.options.timeout or UNSET
+            shape = shape_of(arguments) or UNSET
+            return Call(payload.function, args, kwargs, payload.once, shape, max_attempts, timeout)
+        return payload
 
 
-def call_of(function: "partial[Any]", once: bool) -> Call:
-    """Returns the payload for a call. Raises DeclarationError if other processes could not import the function."""
-    path = reference(function.func)
-    if not path:
-        name = getattr(function.func, "__qualname__", repr(function.func))
-        raise DeclarationError(f"{name} cannot be a step on other machines: give a function at the top of a module")
-    return Call(path, list(function.args), function.keywords, once)
+def listed(items: Iterable[Any]) -> list[Any]:
+    """Returns the items in an order that is the same in every process. That is already so for a set of integers."""
+    is_unordered = isinstance(items, set | frozenset) and not all(type(item) is int for item in items)
+    return in_order(iter(items)) if is_unordered else list(items)
 
 
-def publish(queue: Queue[Any], payloads: Sequence[Any], keys: Sequence[StepKey]) -> None:
-    """Publishes an event for each item of a step, and retries while the broker is unavailable."""
-    messages = [
-        message_of(queue, payload, None, {**headers_of(queue, None), h.STEP: key.header()})
-        for payload, key in zip(payloads, keys, strict=True)
-    ]
+def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOptions) -> Items:
+    """Returns a step that publishes these payloads to one of the application's queues."""
+    if once:
+        raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
+    if options.max_attempts is not None or options.timeout is not None:
+        raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
+    decode = partial(_decode_from_queue, _result_type_of(queue))
+    return Items(queue.name, "queue", payloads, queue, payloads, [decode] * len(payloads), options)
+
+
+def _result_type_of(queue: Queue[Any]) -> ValueType:
+    assignment = registry.assignment(queue.name)
+    if assignment is None:
+        return ANY
+    try:
+        worker = getattr(assignment.target, "function", None) or getattr(assignment.target, "consume", None)
+        return result_type(worker or assignment.target)
+    except DeclarationError:
+        return ANY
+
+
+def _decode_from_queue(kind: ValueType, body: bytes, shape: str) -> Any:
+    data = msgspec.json.decode(body)
+    try:
+        return data if kind is ANY else with_attributes(data, kind.decode(body, ""))
+    except BadBody:  # nothing has checked that worker's annotation
+        return data
+
+
+def of_function(
+    definition: Definition, function: Callable[..., Any], values: list[Any], once: bool, options: StepOptions
+) -> Items:
+    """Returns a step that calls a function with each value."""
+    check(function, definition.is_async and not once)
+    calls = [partial(function, value) for value in values]
+    inner = function.func if isinstance(function, partial) else function
+    base = getattr(function, "__qualname__", "each")
+    arguments = [(call.args, call.keywords) for call in calls]
+    return _of_calls(definition, base, f"{location_of(inner)} each", arguments, calls, once, options)
+
+
+def of_calls(
+    definition: Definition, functions: Sequence[Callable[[], Any]], once: bool, options: StepOptions
+) -> Items:
+    """Returns a step that calls each of these functions."""
+    for function in functions:
+        check(function, definition.is_async and not once)
+    calls = [partial(function) for function in functions]
+    arguments = [(name_of(call.func), call.args, call.keywords) for call in calls]
+    return _of_calls(definition, "all", "all", arguments, calls, once, options)
+
+
+def _of_calls(
+    definition: Definition,
+    base: str,
+    identity: str,
+    arguments: Any,
+    calls: "Sequence[partial[Any]]",
+    once: bool,
+    options: StepOptions,
+) -> Items:
+    paths = {function: reference(function) for function in {call.func for call in calls}}
+    for function, path in paths.items():
+        if not path:
+            raise DeclarationError(
+                f"{name_of(function)} cannot be a step on other machines: give a function at the top of a module"
+            )
+    payloads = [Call(paths[call.func], list(call.args), call.keywords, once) for call in calls]
+    decoders = [result_type(call.func).decode for call in calls]
+    return Items(base, identity, arguments, definition.steps, payloads, decoders, options)
+
+
+def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
+    """Publishes the events of the missing items. While the broker is unavailable, it retries those that may not have
+    arrived. ``is_old``: an earlier version has begun the flow."""
+    dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
+    left = []
+    for item in missing:
+        event, header = events[item - 1], structs.replace(step, item=item).header()
+        event.id, event.headers[h.STEP] = dead_children.get(header) or item_id(step.seed, item), header
+        left.append(event)
 
     def send() -> None:
-        nonlocal messages
         try:
-            publish_now(queue.name, messages, 0.0)
+            publish_now(items.queue.name, left, 0.0)
         except PublishError as error:
-            left = set(error.unpublished)
-            messages = [message for message in messages if message.id in left]
+            unpublished = set(error.unpublished)
+            left[:] = [event for event in left if event.id in unpublished]
             raise
 
     retry_while_unavailable(send)
 
 
+def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
+    """Returns the random ids that an earlier version has given to the dead child flows of a step, by their header
+    ``STEP``."""
+    found: dict[str, str] = {}
+
+    def look(letter: Message) -> SweepAction:
+        if (header := h.text(letter.headers, h.STEP)).endswith(f" {step.step} {step.queue} {step.flow}"):
+            found[header] = letter.id
+        return SweepAction.KEEP
+
+    retry_while_unavailable(lambda: broker().sweep_dead(queue, look))
+    return found
+
+
 # In the process that runs a step
 
 
-def run(call: Call, using: str | None, key: StepKey, max_bytes: int) -> Any:
-    """Calls the function of a parallel step, and returns its result."""
+class Finished(Struct, frozen=True):
+    """What the worker of a flow's own queue of steps returns: a result that is already encoded."""
+
+    body: bytes
+    shape: str
+
+
+def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+    """Calls the function of a parallel step. Returns its result, or its failure if it has no attempts left."""
+    try:
+        function, act = _prepare(attempt, call)
+        with idempotent(attempt.messages[0].id):
+            if call.once:
+                return Finished(*_once(definition, attempt, function, act))
+            if is_async(function):  # the flow has been async, and a deploy has changed that
+                raise DeclarationError(f"{call.function} is async, so it can only be a step of an async flow")
+            return Finished(*result_type(function).encode(act(), definition.steps.max_bytes))
+    except FAILURES as error:
+        return _failed(definition, attempt, call, error)
+
+
+async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -> Finished | Failure:
+    """Does what ``run_call`` does, for an async flow."""
+    try:
+        function, act = _prepare(attempt, call)
+        limit = call.timeout or definition.timeout
+        with idempotent(attempt.messages[0].id):
+            if call.once:
+                once = partial(_once, definition, attempt, function, act)
+                return Finished(*await call_step(attempt, partial(call_in_thread, once), limit))
+            value = await call_step(attempt, act if is_async(function) else partial(call_in_thread, act), limit)
+        return Finished(*result_type(function).encode(value, definition.steps.max_bytes))
+    except FAILURES as error:
+        return _failed(definition, attempt, call, error)
+
+
+def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], Callable[[], Any]]:
+    key = step_key_in(attempt.messages[0])
+    attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
+    if call.timeout:
+        attempt.restart_time_limit(call.timeout)
     function = function_at(call.function)
-    bound = typed(function, call.args, call.kwargs)
-    act = partial(function, *bound.args, **bound.kwargs)
-    if not call.once:
-        return act()
-    return result_type(function).decode(in_transaction(using, key, "", act, max_bytes))
+    bound = typed(function, call.args, call.kwargs, call.shape)
+    return function, partial(function, *bound.args, **bound.kwargs)
+
+
+def _once(definition: Definition, attempt: Attempt, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
+    event, encode = attempt.messages[0], result_type(function).encode
+    key, max_bytes = step_key_in(event), definition.steps.max_bytes
+    unique = event.id if key.seed else f"{key.step} {key.item}"
+    return in_transaction(definition.using, key, unique, lambda: encode(act(), max_bytes), not key.seed)
+
+
+def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Failure:
+    own, number = call.max_attempts or None, attempt.events[0].attempt
+    # A result that does not fit is final, because the step has had its effect.
+    if not isinstance(error, WrongReply) and not is_last(
+        error, definition.rules, number, definition.steps.max_attempts, own
+    ):
+        attempt.max_attempts = own
+        raise error
+    key = step_key_in(attempt.messages[0])
+    which = (key.step, key.item, key.count)
+    log.warning("%s %s: step %r %d of %d was given up", key.queue, key.flow, *which, exc_info=error)
+    return failure_of(error)
 
 
 def store_result(event: Message, value: Any, max_bytes: int) -> None:
     """Stores the result of a step's event. A ``Failure``, or a result that cannot be encoded, fails the step."""
-    key = step_key_in(event.headers)
-    if isinstance(value, Failure):
-        store_failure(key, value)
-        return
+    key = step_key_in(event)
     try:
-        body = encoded(value, max_bytes)
+        if not isinstance(value, Failure | Finished):
+            value = Finished(encoded(value, max_bytes), "")
     except WrongReply as error:  # to run it again would not help
-        store_failure(key, Failure("WrongReply", str(error)))
+        value = Failure("WrongReply", str(error))
+    if isinstance(value, Failure):
+        FlowStore(key.queue).fail_item(key, value)
     else:
-        _store(key, StepState.DONE, body)
-
-
-def store_failure(key: StepKey, failure: Failure) -> None:
-    """Stores an item's final failure, and wakes the flow if no other item is missing."""
-    _store(key, StepState.FAILED, msgspec.json.encode(failure))
-
-
-def _store(key: StepKey, state: StepState, body: bytes) -> None:
-    stored = retrying_results(key.queue)
-    new = stored.finish(key.flow, key.step, key.item, state, "", body)
-    if complete(stored, key):
-        wake(stored, key.flow, again=not new)
-
-
-_first_missing: dict[tuple[str, str, str], int] = {}
-"""The first item of each step that was missing at the last check. The next check starts there, and reads few rows."""
-
-
-def complete(stored: Results, key: StepKey) -> bool:
-    """Returns whether all results of the step are stored."""
-    step = key.queue, key.flow, key.step
-    first = _first_missing.get(step, 1)
-    limit = 1  # usually the first missing one is still missing, and nothing else need be read
-    while first <= key.count:
-        there = stored.items(key.flow, key.step, first, limit)
-        together = sum(item == first + number for number, item in enumerate(there))
-        first += together
-        if together < limit:
-            break
-        limit = ITEMS_PER_QUERY
-    if first > key.count:
-        _first_missing.pop(step, None)
-        return True
-    if len(_first_missing) > 10_000:
-        _first_missing.clear()
-    _first_missing[step] = first
-    return False
+        FlowStore(key.queue).store_item(key, StepState.DONE, value.shape, value.body)

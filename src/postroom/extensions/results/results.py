@@ -25,22 +25,34 @@ _ENDED: Final = tuple(map(int, ENDED))
 _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 _COLUMNS: Final = "step, item, state, source, body, at"
 _EVENT: Final = "queue = %s AND event = %s"
-_OWN: Final = f"{_EVENT} AND step = ''"
+_OWN: Final = f"{_EVENT} AND step = '' AND item = 0"
 _ADD: Final = f"""
 INSERT INTO results (queue, event, expires, {_COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)
 ON CONFLICT DO NOTHING
 """  # noqa: S608
 _FIRST: Final = "SELECT event FROM results WHERE queue = %s AND event > %s ORDER BY event LIMIT 1"
 _WITH_END: Final = f"SELECT expires, {_COLUMNS} FROM results WHERE {_EVENT} ORDER BY step, item"  # noqa: S608
-_ADD_IF_ALIVE: Final = f"""
+_ADD_IF: Final = f"""
 INSERT INTO results (queue, event, {_COLUMNS}) SELECT %s, %s, %s, %s, %s, %s, %s, %s
-WHERE EXISTS (SELECT 1 FROM results WHERE {_OWN} AND state NOT IN {_ENDED}) ON CONFLICT DO NOTHING
+WHERE EXISTS (SELECT 1 FROM results WHERE {_EVENT} AND {{}}) ON CONFLICT DO NOTHING
 """  # noqa: S608
-_FINISH: Final = f"""
-UPDATE results SET state = %s, body = %s, at = %s
-WHERE {_EVENT} AND step = %s AND item = %s AND state = {StepState.STARTED:d}
+# A version is a time in milliseconds. It is compared with a tolerance, because a server may round what it sends.
+_VERSION: Final = "abs(at - %s) < 0.0004"
+_IS_OPEN: Final = (
+    f"step = %s AND item = 0 AND state IN ({StepState.RESERVED:d}, {StepState.STARTED:d}) AND source LIKE %s"
+)
+_ADD_IF_VERSION: Final = _ADD_IF.format(f"step = '' AND item = 0 AND {_VERSION}")
+_ADD_IF_ALIVE: Final = _ADD_IF.format(f"step = '' AND item = 0 AND state NOT IN {_ENDED}")
+_ADD_IF_OPEN: Final = _ADD_IF.format(_IS_OPEN)
+_AWAITS_ITEM: Final = f"""
+SELECT 1 FROM results WHERE {_EVENT} AND {_IS_OPEN}
+AND NOT EXISTS (SELECT 1 FROM results WHERE {_EVENT} AND step = %s AND item = %s)
 """  # noqa: S608
-_ALL: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} ORDER BY step, item"  # noqa: S608
+_CHANGE_STEP: Final = f"""
+UPDATE results SET state = %s, body = %s WHERE {_EVENT} AND step = %s AND item = 0 AND state = %s
+"""  # noqa: S608
+_DELETE: Final = f"DELETE FROM results WHERE {_EVENT} AND "  # noqa: S608
+_STEPS: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step <> ''"  # noqa: S608
 _ONE: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step = %s AND item = %s"  # noqa: S608
 _ITEMS: Final = f"SELECT item FROM results WHERE {_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
 _LAST_ITEM: Final = f"""
@@ -49,27 +61,16 @@ SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHER
 _COUNT_ITEMS: Final = f"SELECT COUNT(*) FROM results WHERE {_EVENT} AND step = %s AND item > 0"  # noqa: S608
 _LATEST: Final = f"""
 SELECT step, item, state, source, CASE WHEN state = {StepState.DONE:d} THEN substr(body, 1, %s) ELSE body END, at
-FROM results WHERE {_EVENT} AND step <> '' AND item = 0 ORDER BY at DESC LIMIT %s
+FROM results WHERE {_EVENT} AND step <> '' AND substr(step, 1, 1) <> '!' AND item = 0 ORDER BY at DESC LIMIT %s
 """  # noqa: S608
 _ITEMS_BY_STATE: Final = f"""
 SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND item > 0 GROUP BY step, state
 """  # noqa: S608
-_FORGET_FAILURE: Final = f"""
-DELETE FROM results WHERE {_EVENT} AND step = %s AND (state = {StepState.FAILED:d} OR item = 0)
-"""  # noqa: S608
 _SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
 """  # noqa: S608
-_SET_UNLESS_ENDED: Final = f"{_SET_OWN} AND state NOT IN {_ENDED}"
 _SET_IF_OLDER: Final = f"{_SET_OWN} AND at <= %s"
-_CHANGE_OWN: Final = f"{_SET_OWN} AND state = %s"
-# These are repeated if the database's answer is lost, so they also match the row that they have written.
-_SET_MINE: Final = f"{_SET_UNLESS_ENDED} AND (source = %s OR (state = %s AND body = %s))"
-_CLAIM: Final = f"""
-UPDATE results SET state = {FlowState.RUNNING:d}, source = %s, at = %s
-WHERE {_OWN} AND state NOT IN {_ENDED} AND (source = %s OR state = {FlowState.DEAD:d})
-"""  # noqa: S608
-_WAKE: Final = f"UPDATE results SET source = %s WHERE {_OWN} AND state = {FlowState.WAITING:d} AND source IN ('', %s)"  # noqa: S608
+_SWAP_OWN: Final = f"{_SET_OWN} AND {_VERSION} AND source = %s"
 _FLOWS: Final = f"""
 SELECT event, {_COLUMNS} FROM results WHERE queue = %s AND step = '' AND state = %s ORDER BY at LIMIT %s
 """  # noqa: S608
@@ -85,6 +86,13 @@ _FORGET_FLOWS: Final = """
 DELETE FROM results WHERE queue = %s AND event IN (
     SELECT event FROM (SELECT event FROM results WHERE queue = %s AND step = '' AND state = %s) AS its)
 """
+_FORGET_DEAD: Final = f"""
+DELETE FROM results WHERE queue = %s AND event IN (
+    SELECT event FROM (
+        SELECT event FROM results WHERE queue = %s AND step = '' AND event IN ({{}})
+        AND state IN ({FlowState.DEAD:d}, {ResultState.BURIED:d})
+    ) AS its)
+"""  # noqa: S608
 _CLEAN: Final = """
 DELETE FROM results WHERE (queue, event) IN (
     SELECT queue, event FROM (SELECT queue, event FROM results WHERE step = '' AND expires < %s) AS its)
@@ -103,8 +111,8 @@ class Row(Struct, frozen=True):
     """An event's own row, in which ``step`` is empty and ``item`` is 0, or the row of one of its steps.
 
     ``state`` and the JSON in ``body`` are described in ``states``. ``at`` is in seconds since the epoch. ``source``
-    is the fingerprint of a step's call, the id of a notification's event, or the header ``RUNNER`` of the event that
-    runs a flow.
+    is the fingerprint of a step's call, the id of a notification's event, or the token of the event that runs a
+    flow.
     """
 
     step: str
@@ -138,9 +146,9 @@ class Results:
         self.table = table
         self._queue = queue
 
-    def of(self, event: str) -> list[Row]:
-        """Returns all rows of an event, its own row first."""
-        return [_row(columns) for columns in self._rows(_ALL, self._queue, event)]
+    def steps_of(self, event: str) -> list[Row]:
+        """Returns all rows of an event but its own."""
+        return [_row(columns) for columns in self._rows(_STEPS, self._queue, event)]
 
     def one(self, event: str, step: str = "", item: int = 0) -> Row | None:
         """Returns the row of a step's item, or by default the event's own row."""
@@ -155,11 +163,34 @@ class Results:
         expires = None if kept is None else now + kept
         return bool(self._change(_ADD, self._queue, event, expires, step, item, state, source, body, now))
 
-    def finish(self, event: str, step: str, item: int, state: StepState, source: str, body: bytes) -> bool:
-        """Checkpoints a step. Returns False if the step has a result already, or if the flow has ended meanwhile."""
+    def add_step(self, event: str, version: float, row: Row) -> bool:
+        """Inserts a checkpoint. Returns False if it exists already, or if the flow's row has another version."""
+        return self._add_if(_ADD_IF_VERSION, event, row, version)
+
+    def add_item(self, event: str, row: Row, seed: str) -> bool:
+        """Inserts an item's result, if its step has this seed and is not given up. Without a seed, the flow must only
+        not have ended. Returns whether it did."""
+        if seed:
+            return self._add_if(_ADD_IF_OPEN, event, row, row.step, f"%{seed}%")
+        return self._add_if(_ADD_IF_ALIVE, event, row)
+
+    def _add_if(self, statement: str, event: str, row: Row, *condition: object) -> bool:
         key = self._queue, event
-        added = self._change(_ADD_IF_ALIVE, *key, step, item, state, source, body, time.time(), *key)
-        return bool(added or self._change(_FINISH, state, body, time.time(), *key, step, item))
+        return bool(self._change(statement, *key, *structs.astuple(row), *key, *condition))
+
+    def awaits_item(self, event: str, step: str, item: int, seed: str) -> bool:
+        """Returns whether ``add_item`` would insert this item."""
+        key = self._queue, event
+        return bool(self._rows(_AWAITS_ITEM, *key, step, f"%{seed}%", *key, step, item))
+
+    def change_step(self, event: str, step: str, before: int, after: StepState, body: bytes) -> bool:
+        """Changes the state of a checkpoint. Returns False if it was not ``before``."""
+        return bool(self._change(_CHANGE_STEP, after, body, self._queue, event, step, before))
+
+    def latest_change(self, event: str) -> float:
+        """Returns when the latest of an event's rows was written, in seconds since the epoch."""
+        ((latest,),) = self._rows(f"SELECT MAX(at) FROM results WHERE {_EVENT}", self._queue, event)  # noqa: S608
+        return float(latest or 0.0)
 
     def items(self, event: str, step: str, first: int, limit: int) -> list[int]:
         """Returns the numbers of a step's stored items, from ``first`` on."""
@@ -182,58 +213,51 @@ class Results:
         """Returns a summary of the event's items for each step and state."""
         return [Items(*columns) for columns in self._rows(_ITEMS_BY_STATE, self._queue, event)]
 
-    def forget_steps(self, event: str) -> None:
-        """Deletes the rows of all steps. The event's own row stays."""
-        self._change(f"DELETE FROM results WHERE {_EVENT} AND step <> ''", self._queue, event)  # noqa: S608
+    def forget_steps(self, event: str, prefix: str = "") -> None:
+        """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row stays."""
+        self._change(_DELETE + "step <> '' AND substr(step, 1, %s) = %s", self._queue, event, len(prefix), prefix)
 
-    def forget_failure(self, event: str, step: str) -> None:
-        """Deletes a step's checkpoint and its failed items, so that they run again."""
-        self._change(_FORGET_FAILURE, self._queue, event, step)
+    def forget_named(self, event: str, steps: Sequence[str]) -> None:
+        """Deletes these steps with their items."""
+        for first in range(0, len(steps), MAX_IDS_PER_STATEMENT):
+            some = steps[first : first + MAX_IDS_PER_STATEMENT]
+            self._change(_DELETE + f"step IN ({', '.join(['%s'] * len(some))})", self._queue, event, *some)
+
+    def forget_items(self, event: str, step: str, last: int) -> None:
+        """Deletes a step's items up to number ``last``."""
+        self._change(_DELETE + "step = %s AND item <= %s", self._queue, event, step, last)
+
+    def forget_failed_items(self, event: str, step: str) -> None:
+        self._change(_DELETE + "step = %s AND item > 0 AND state = %s", self._queue, event, step, StepState.FAILED)
 
     # The event's own row
 
     def set_own(
-        self,
-        event: str,
-        state: FlowState | ResultState,
-        source: str,
-        body: bytes,
-        kept: float = MAX_RETENTION,
-        unless_ended: bool = False,
+        self, event: str, state: FlowState | ResultState, source: str, body: bytes, kept: float = MAX_RETENTION
     ) -> None:
-        """Writes the event's own row. All rows of the event expire after ``kept`` seconds. With ``unless_ended``, an
-        ended flow is left unchanged, because a duplicate of its event may have finished first."""
-        statement = _SET_UNLESS_ENDED if unless_ended else _SET_OWN
-        if not self._write_own(statement, event, state, source, body, kept):
+        """Writes the event's own row. All rows of the event expire after ``kept`` seconds."""
+        if not self._write_own(_SET_OWN, event, state, source, body, kept):
             self.add(event, "", 0, state, source, body, kept)
+
+    def swap_own(self, event: str, before: tuple[float, str] | None, row: Row, kept: float) -> bool:
+        """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.
+        Returns whether it did."""
+        expires = time.time() + kept
+        if before is None:
+            return bool(self._change(_ADD, self._queue, event, expires, *structs.astuple(row)))
+        values = row.state, row.source, row.body, row.at, expires
+        return bool(self._change(_SWAP_OWN, *values, self._queue, event, *before))
 
     def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
         if not self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died):
             self.add(event, "", 0, ResultState.BURIED, "", reason, kept)
 
-    def set_mine(self, event: str, runner: str, state: FlowState, source: str, body: bytes) -> bool:
-        """Writes a flow's row for the event ``runner``. Returns False if another event runs it, or it has ended."""
-        return self._write_own(_SET_MINE, event, state, source, body, MAX_RETENTION, runner, state, body)
-
-    def change_own(self, event: str, before: FlowState, after: FlowState, body: bytes, kept: float) -> bool:
-        """Changes a flow's state. Returns False if the state was not ``before``."""
-        return self._write_own(_CHANGE_OWN, event, after, "", body, kept, before)
-
     def _write_own(
         self, statement: str, event: str, state: int, source: str, body: bytes, kept: float, *more: object
     ) -> bool:
         now = time.time()
         return bool(self._change(statement, state, source, body, now, now + kept, self._queue, event, *more))
-
-    def claim(self, event: str, runner: str) -> bool:
-        """Marks the flow as running. Returns False if it has ended, or belongs to another event than ``runner``. Any
-        event may claim a dead flow."""
-        return bool(self._change(_CLAIM, runner, time.time(), self._queue, event, runner))
-
-    def wake(self, event: str, runner: str) -> bool:
-        """Assigns a waiting flow to the event ``runner``. Returns False if it is not waiting, or is woken already."""
-        return bool(self._change(_WAKE, runner, self._queue, event, runner))
 
     # Many events
 
@@ -259,12 +283,16 @@ class Results:
                 other._change(_ADD, self._queue, event, expires, *structs.astuple(_row(columns)))
             yield event
 
-    def forget(self, events: Sequence[str]) -> None:
-        """Deletes all rows of these events."""
+    def forget(self, event: str) -> None:
+        """Deletes all rows of an event."""
+        self._change(_DELETE + "item >= 0", self._queue, event)
+
+    def forget_dead(self, events: Sequence[str]) -> None:
+        """Deletes all rows of those of these events that are dead. Another event may have resumed a flow, or have
+        stored a result, since its dead letter was made."""
         for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
             some = events[first : first + MAX_IDS_PER_STATEMENT]
-            marks = ", ".join(["%s"] * len(some))
-            self._change(f"DELETE FROM results WHERE queue = %s AND event IN ({marks})", self._queue, *some)  # noqa: S608
+            self._change(_FORGET_DEAD.format(", ".join(["%s"] * len(some))), self._queue, self._queue, *some)
 
     def forget_flows(self, *states: FlowState) -> int:
         """Deletes the flows in these states. Returns how many were waiting, and therefore had no event."""

@@ -9,17 +9,20 @@ from typing import Final
 
 
 class FlowState(IntEnum):
-    """The state of a flow::
+    """The state of a flow. ``flows.machine`` has all transitions::
 
-                         ┌─ waits for steps or a notification ─► WAITING ──┐ woken, or timed out
-    first run ─► RUNNING ┼─ Run.sleep ─────────────────────────► SLEEPING ─┤ its event is due
-                  │   ▲  └─ its event is buried ───────────────► DEAD ─────┤ requeued
-                  ▼   └────────────────────────────────────────────────────┘
-                 DONE            cancel_event, before the flow is done ─► CANCELLED
+                         ┌─ waits for steps or a notification ─► WAITING ──┐ woken
+    first run ─► RUNNING ┼─ Run.sleep ─────────────────────────► SLEEPING ─┤ its timer is due
+                  │   ▲  └─ its event is buried ───────────────► DEAD ─────┤ requeued, or rewound
+                  │   └────────────────────────────────────────────────────┘
+                  ├─► DONE
+                  └─► CANCELLED     after cancel_event and the compensation, or after Drop
+
+    Until the flow has ended, ``body`` is a ``flows.record.Record``.
     """
 
     WAITING = 0
-    """The flow has no event, except to time out a wait. ``body`` has the event that will resume it."""
+    """The flow has no event until it is woken."""
     RUNNING = 1
     """Its event is ready, in flight, or delayed until a retry."""
     DONE = 2
@@ -27,9 +30,9 @@ class FlowState(IntEnum):
     CANCELLED = 3
     """``body`` is ``null``."""
     SLEEPING = 5
-    """Its event is delayed. ``body`` is the end of the sleep, in seconds since the epoch."""
+    """Its wake-up is delayed."""
     DEAD = 6
-    """Its event is a dead letter. ``body`` is the reason."""
+    """Its event is a dead letter."""
 
 
 ENDED: Final = (FlowState.DONE, FlowState.CANCELLED)
@@ -37,19 +40,25 @@ NOT_ENDED: Final = (FlowState.WAITING, FlowState.RUNNING, FlowState.SLEEPING, Fl
 
 
 class StepState(IntEnum):
-    """The state of a step, or of one item of a parallel step::
+    """The state of an operation, or of one item of a parallel step::
 
-    no row ─┬─────────────┬─► DONE
-            └─► STARTED ──┴─► FAILED ─► no row, if the flow does not catch StepFailed
+    a step or an item   no row ─► DONE, FAILED or CANCELLED      FAILED ─► no row, if the flow fails with it
+    a sleep             no row ─► STARTED
+    a wait              no row ─► STARTED ─► DONE or FAILED
+    a parallel step     no row ─► RESERVED ⇄ STARTED ─► FAILED, if the flow is cancelled
     """
 
     DONE = 2
-    """``body`` is the step's result, or the value of a notification."""
+    """``body`` is the step's result, the value of a notification, or which notification has ended a wait."""
     FAILED = 3
     """``body`` is a ``Failure``, or the deadline of a wait that has timed out."""
     STARTED = 4
     """``body`` is the end of a sleep or a wait, or the number of a parallel step's items. For ``Run.once`` it is the
     result, as the step's own transaction has committed it."""
+    RESERVED = 7
+    """The items of a parallel step have yet to be published. ``body`` is their number."""
+    CANCELLED = 8
+    """The step has not run, because the flow was cancelled."""
 
 
 class ResultState(IntEnum):

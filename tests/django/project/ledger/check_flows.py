@@ -13,7 +13,7 @@ from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
-from postroom.extensions.flows.waiting import Notification
+from postroom.extensions.flows.messages import Notification
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate import flows

@@ -1,0 +1,81 @@
+"""The surroundings of a step's function: its idempotency key, and in an async flow its thread and its time limit."""
+
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from functools import cache
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from postroom.queues.signals import TimeLimitReached
+from postroom.runtime.attempt import Attempt, running
+from postroom.runtime.runtime import current
+from postroom.wire import headers as h
+
+if TYPE_CHECKING:
+    from concurrent.futures import ThreadPoolExecutor
+
+T = TypeVar("T")
+
+MAX_THREADS: Final = 1000
+"""As many as a worker's ``concurrency`` can be. They are started when needed."""
+TIME_LIMIT_MARGIN: Final = 1.0
+"""Seconds by which the consumer's time limit for an async step follows the step's own."""
+
+_key: ContextVar[str | None] = ContextVar("postroom_idempotency_key", default=None)
+
+
+def idempotency_key() -> str:
+    """Returns the key of the step that is running here, for services that deduplicate requests. It is the same for
+    every attempt of the step, also after a crash or a requeue, and differs from the key of every other step.
+
+    Raises LookupError outside a step."""
+    if (key := _key.get()) is not None:
+        return key
+    attempt = running.get()
+    if attempt is None or h.STEP not in attempt.messages[0].headers:
+        raise LookupError("no step of a flow is running here: call idempotency_key() inside the step's function")
+    return attempt.messages[0].id
+
+
+@contextmanager
+def idempotent(key: str) -> Iterator[None]:
+    token = _key.set(key)
+    try:
+        yield
+    finally:
+        _key.reset(token)
+
+
+async def call_in_thread(act: Callable[[], T]) -> T:
+    """Calls a function that blocks, on a thread where it may use the application's database."""
+    import asyncio
+
+    if (database := current().database) is not None:
+        return await database.call_in_thread(act)
+    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, act)
+
+
+@cache
+def _threads(pid: int) -> "ThreadPoolExecutor":
+    """Returns the threads of a process. The loop's own executor has too few for flows that wait for one commit."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    return ThreadPoolExecutor(MAX_THREADS, "postroom-step")
+
+
+async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float | None) -> T:
+    """Awaits a step, and raises TimeLimitReached after ``limit`` seconds. The consumer could only cancel the task,
+    which a step cannot tell from a cancelled event."""
+    import asyncio
+
+    if limit is None:
+        return await act()
+    attempt.restart_time_limit(limit + TIME_LIMIT_MARGIN)
+    try:
+        async with asyncio.timeout(limit) as timeout:
+            return await act()
+    except TimeoutError as error:
+        if not timeout.expired():
+            raise
+        raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__

@@ -1,0 +1,41 @@
+"""What is declared about a flow, and about one of its steps."""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.errors import DeclarationError
+from postroom.queues.queue import Queue
+from postroom.queues.retry_rule import RetryRule
+
+_NAME: Final = re.compile(r"[\w<][\w.<>-]{0,99}")
+
+
+class Definition(Struct, frozen=True):
+    """A declared flow. ``steps`` is the queue of its parallel steps. The other fields are options of ``@flow``."""
+
+    queue: Queue[Any]
+    steps: Queue[Any]
+    rules: Mapping[type[Exception], RetryRule]
+    using: str | None
+    keep_results: float
+    timeout: float | None
+    is_async: bool
+
+
+class StepOptions(Struct, frozen=True):
+    """The arguments of ``Run.options``. Raises DeclarationError."""
+
+    name: str | None = None
+    max_attempts: int | None = None
+    timeout: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.name is not None and not (isinstance(self.name, str) and _NAME.fullmatch(self.name)):
+            raise DeclarationError(f"a step's name has up to 100 letters, digits, dots and dashes, not {self.name!r}")
+        if self.max_attempts is not None and not (isinstance(self.max_attempts, int) and self.max_attempts >= 1):
+            raise DeclarationError(f"a step's max_attempts is a whole number from 1, not {self.max_attempts!r}")
+        if self.timeout is not None and not (isinstance(self.timeout, int | float) and self.timeout > 0):
+            raise DeclarationError(f"a step's timeout is a positive number of seconds, not {self.timeout!r}")

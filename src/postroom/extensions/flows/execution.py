@@ -1,0 +1,437 @@
+"""One replay of a flow's function: each operation returns its checkpoint, or takes place and stores one."""
+
+import sys
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from hashlib import blake2b
+from types import TracebackType
+from typing import Any, Final, NoReturn
+
+import msgspec
+from msgspec import Struct, structs
+
+from postroom.errors import DeclarationError, StepFailed
+from postroom.extensions.results.results import Row
+from postroom.extensions.results.states import StepState
+from postroom.publish.publish import MAX_DELAY, headers_of, message_of
+from postroom.queues.signals import EventCancelled, Retry
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.runtime import current
+from postroom.wire import headers as h
+from postroom.wire.codec import BadBody
+from postroom.wire.message import Message, new_id
+from postroom.wire.reply import WrongReply
+
+from .definition import Definition, StepOptions
+from .exactly_once import Encoded, has_committed, in_transaction
+from .failure import Failure, failure_of, is_last
+from .fingerprint import Source, details_in, source_in
+from .functions import check, identity_of, name_of, result_type
+from .history import NAMED, StepCall
+from .journal import Journal, LeaveFunction
+from .record import Suspension
+from .signals import check_name
+from .step_key import StepKey
+from .steps import Items, publish
+from .store import PRECISION, timer_id
+from .values import ValueType, encoded
+
+Pause = float | timedelta | datetime
+
+_PAST_FAILURES: Final = frozenset({h.ATTEMPTS, h.CRASHES, h.SUSPECT})
+
+
+class Step(Struct):
+    """A step that runs in the flow's own event. ``row`` is its checkpoint, once it has one."""
+
+    name: str
+    call: StepCall
+    type: ValueType
+    options: StepOptions
+    once: bool
+    row: Row | None
+    source: Source | None = None
+    key: str = ""
+    """Its idempotency key."""
+
+
+class Taken(Struct, frozen=True):
+    """The checkpoint of a wait that a notification has ended."""
+
+    name: str
+    item: int
+    until: float | None
+
+
+class Execution:
+    """The operations of a flow. Call each inside ``with execution:``, which makes sure that only a step's failure, a
+    timeout and a cancellation reach the function's own ``except``. Anything else unwinds it, and is raised again by
+    every further operation."""
+
+    def __init__(self, definition: Definition, attempt: Attempt, journal: Journal) -> None:
+        self.definition = definition
+        self.journal = journal
+        self.reports_progress = False
+        """Whether the application has reported progress, which the names of steps must not overwrite."""
+        self.task: object = None
+        """The task of an async flow."""
+        self._attempt = attempt
+        self._history = journal.history
+        self._flow = f"flow {definition.queue.name!r}"
+        self._taken = dict(journal.record.taken)
+        self._next_notification: dict[str, int] = {}
+        self._patches: dict[str, bool] = {}
+        self._leave: LeaveFunction | None = None
+        self._is_inside = False
+        self._outcome: BaseException | None = None
+        """The exception that the latest operation has raised on purpose."""
+        self._cancellation: EventCancelled | None = None
+        self._latest_deadline = 0.0
+        self._outside = self._open_transactions()  # those of a test
+
+    # Guarding the operations
+
+    def __enter__(self) -> None:
+        if self._leave is not None:
+            raise self._leave
+        if self._is_inside:
+            self.refuse("has used `run` inside a step. Call the helper directly, not as a step, and pass it `run`")
+        if self._open_transactions() > self._outside:
+            self.refuse(
+                "has called a step inside atomic(). When it waits or fails, that is rolled back, and the step would "
+                "not run again. Put the transaction into the step, or call that by run.once"
+            )
+        handled = sys.exception()
+        if isinstance(handled, EventCancelled) and self._cancellation is None:
+            # The consumer has interrupted the function between two steps. That is not recorded, so a replay would not
+            # come here.
+            self._leave = LeaveFunction(handled)
+            raise self._leave
+        self._is_inside, self._outcome = True, None
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        self._is_inside = False
+        if self._leave is None and error is not None and error is not self._outcome:
+            self._leave = error if isinstance(error, LeaveFunction) else LeaveFunction(error)
+        if self._leave is not None and error is not self._leave:
+            raise self._leave from None
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the function is being unwound."""
+        return self._leave is not None
+
+    def refuse(self, what: str) -> NoReturn:
+        self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))
+        raise self._leave
+
+    def _open_transactions(self) -> int:
+        database = current().database
+        return 0 if database is None or self.definition.is_async else database.open_transactions()
+
+    def _raise(self, outcome: BaseException, cause: BaseException | None = None) -> NoReturn:
+        self._outcome = outcome
+        raise outcome from cause
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether EventCancelled has yet to be raised."""
+        return self._cancellation is None and bool(self.journal.record.cancellation)
+
+    def _check_cancelled(self, name: str, is_over: bool = False) -> None:
+        """Raises EventCancelled where it was raised before, or else at the first operation that is not over."""
+        if not self.is_cancelled or (is_over and name != self.journal.record.cancelled_at):
+            return
+        if name != self.journal.record.cancelled_at:
+            self.journal.cancel_at(name)
+        self._cancellation = EventCancelled("somebody has cancelled this flow")
+        self._raise(self._cancellation)
+
+    # A step in this event
+
+    def find_step(
+        self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
+    ) -> Step:
+        """Returns a step with its checkpoint, if it has one. It does no I/O."""
+        check(function, self.definition.is_async and not once)
+        self.journal.has_transactions |= once
+        inner, arguments = function, (args, kwargs)
+        if isinstance(function, partial):
+            inner, arguments = function.func, ((*function.args, *args), function.keywords | kwargs)
+        identity = identity_of(inner) if options.name is None else NAMED + options.name
+        call = StepCall(options.name or name_of(function), identity, arguments, lambda: (args, kwargs))
+        name, row = self._history.next_step(call)
+        while row is not None and row.state == StepState.CANCELLED and not self.is_cancelled:
+            name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
+        return Step(name, call, result_type(function), options, once, row)
+
+    def start(self, step: Step) -> None:
+        """Prepares a step that has no checkpoint. It does no I/O unless the flow is cancelled."""
+        record, queue = self.journal.record, self.definition.queue.name
+        unique = f"{queue} {self.journal.id} {record.instance} {record.turn} {step.call.identity}"
+        unique += f" {self._history.occurrence(step.call)}"
+        step.key, step.source = blake2b(unique.encode(), digest_size=16).hexdigest(), step.call.source()
+        # A transaction that has committed is a finished step, even if its process died before the checkpoint.
+        if self.is_cancelled and not (step.once and has_committed(self.definition.using, self._key(step), step.key)):
+            # The checkpoint keeps the name from being given to a later step, which would then be cancelled too.
+            self.journal.checkpoint(step.name, StepState.CANCELLED, step.source.text(), b"null")
+            self._check_cancelled(step.name)
+        if self._attempt.is_stopping():
+            raise Retry("the consumer stops, and the flow continues with its next step", after=0)
+        if self._attempt.checkpointed and not _PAST_FAILURES.isdisjoint(self.journal.event.headers):
+            # The retry has no past failures, so this step gets all attempts and crashes for itself.
+            raise Retry("the flow continues with its next step", after=0)
+        self._attempt.restart_time_limit(step.options.timeout)
+        if not self.reports_progress:
+            self._attempt.events[0].progress(text=step.name)
+            self.reports_progress = False
+
+    def encode(self, step: Step, value: Any) -> Encoded:
+        """Returns a step's result as it is stored. A result that does not fit fails the flow at once."""
+        try:
+            return step.type.encode(value, self.definition.queue.max_bytes)
+        except WrongReply as error:
+            raise DeclarationError(f"step {step.name!r} of {self._flow}: {error}") from error
+
+    def run_once(self, step: Step, act: Callable[[], Any]) -> Encoded:
+        using, is_old = self.definition.using, not self.journal.record.instance
+        return in_transaction(using, self._key(step), step.key, lambda: self.encode(step, act()), is_old)
+
+    def _key(self, step: Step) -> StepKey:
+        return StepKey(self.definition.queue.name, self.journal.id, step.name, 0, 1)
+
+    def finish(self, step: Step, result: Encoded) -> None:
+        assert step.source is not None
+        self._attempt.restart_time_limit()
+        body, shape = result
+        source = structs.replace(step.source, shape=shape).text()
+        step.row = self.journal.checkpoint(step.name, StepState.DONE, source, body)
+
+    def fail(self, step: Step, error: BaseException) -> None:
+        """Raises StepFailed after the step's last attempt. Otherwise unwinds the function, so that it is retried."""
+        assert step.source is not None
+        self._attempt.restart_time_limit()
+        if self._leave is not None:
+            raise self._leave
+        attempt, queue = self._attempt.events[0].attempt, self.definition.queue
+        if isinstance(error, DeclarationError):
+            raise error
+        if not is_last(error, self.definition.rules, attempt, queue.max_attempts, step.options.max_attempts):
+            self._attempt.max_attempts = step.options.max_attempts
+            raise error
+        failure = failure_of(error)
+        body = msgspec.json.encode(failure)
+        step.row = self.journal.checkpoint(step.name, StepState.FAILED, step.source.text(), body)
+        if step.row.body == body:  # the cause has the traceback
+            self._raise(structs.replace(failure, traceback="").exception(step.name), error)
+
+    def result_of(self, step: Step) -> Any:
+        """Returns what a step's checkpoint holds, or raises its failure. It does no I/O unless the flow is
+        cancelled."""
+        row = step.row
+        assert row is not None
+        self._check_cancelled(step.name, is_over=row.state != StepState.CANCELLED)
+        if row.state == StepState.FAILED:
+            self._raise(_failure(row))
+        return self._decoded(row, step.type.decode, source_in(row.source).shape)
+
+    def _decoded(self, row: Row, decode: Callable[[bytes, str], Any], shape: str) -> Any:
+        try:
+            return decode(row.body, shape)
+        except BadBody as error:
+            raise DeclarationError(
+                f"the stored result of step {row.step!r} of {self._flow} does not fit its annotation: {error}. "
+                "Change the annotation and requeue the flow, or run the step again with rewind_flow"
+            ) from error
+
+    # Steps in events of their own
+
+    def parallel(self, items: Items, options: StepOptions, return_exceptions: bool) -> list[Any]:
+        """Publishes an event for each item, as one step, and returns the results."""
+        journal, count = self.journal, len(items.payloads)
+        identity = items.identity if options.name is None else NAMED + options.name
+        call = StepCall(options.name or items.base, identity, items.arguments, lambda: items.payloads)
+        if not count:
+            return []
+        name, row = self._history.next_step(call)
+        if row is None:
+            events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
+            source = call.source(new_id(), items.queue.name if items.are_flows else "")
+            row = journal.checkpoint(name, StepState.RESERVED, source.text(), msgspec.json.encode(count))
+        else:
+            events = None
+        missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
+        if self.is_cancelled and (missing or name == journal.record.cancelled_at):
+            journal.store.abandon(journal.id, name)
+            self._check_cancelled(name)
+        if missing:
+            if row.state == StepState.FAILED:
+                self._raise(_failure(row))
+            if row.state == StepState.RESERVED:
+                key = StepKey(self.definition.queue.name, journal.id, name, 0, count, details_in(row.source).seed)
+                publish(items, events or items.events(self._attempt), key, missing, not journal.record.instance)
+                journal.advance(row, StepState.STARTED, row.body)
+            journal.suspend(Suspension(name, count))
+        rows = [self._history.rows[name, item] for item in range(1, count + 1)]
+        if not return_exceptions and (failed := next((r for r in rows if r.state == StepState.FAILED), None)):
+            self._raise(_failure(failed))
+        return [
+            _failure(row) if row.state == StepState.FAILED else self._decoded(row, decode, _shape_of_item(row))
+            for row, decode in zip(rows, items.decoders, strict=True)
+        ]
+
+    # Waiting
+
+    def sleep(self, pause: Pause) -> None:
+        name, row = self._history.next_named("sleep")
+        if row is None:
+            self._history.refuse_renamed()
+            row = self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(self._end_of(pause)))
+        until = msgspec.json.decode(row.body, type=float)
+        left = until - self._attempt.clock()
+        self._check_cancelled(name, is_over=left <= PRECISION)
+        if left > PRECISION:
+            self.journal.suspend(Suspension(name, until=until), lambda: _duration(left))
+
+    def wait(self, names: Sequence[str], timeout: Pause | None) -> tuple[str, Any]:
+        """Returns the name and the value of the first notification with one of these names."""
+        if not names:
+            raise DeclarationError(f"{self._flow} cannot wait for nothing: give the names of the notifications")
+        for each in names:
+            check_name(each)
+        name, row = self._history.next_named(_wait_base(names))
+        is_new = row is None
+        if row is None or row.state == StepState.STARTED:
+            first = min(filter(None, map(self._first_untaken, names)), key=lambda each: each.at, default=None)
+            until = self._deadline(row, timeout)
+            self._latest_deadline = max(self._latest_deadline, until or 0.0)
+            # An earlier version has no checkpoint for a wait without a timeout, even if the flow has passed it.
+            was_passed = is_new and first is not None and self._history.is_replaying
+            if first is not None and (was_passed or not self.is_cancelled):
+                row = self._take(name, row, Taken(first.step[1:], first.item, until))
+            else:
+                if row is None:
+                    self._history.refuse_renamed()
+                    self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(until))
+                self._check_cancelled(name)
+                awaited = {each: self._taken.get(each, 0) for each in names}
+                self.journal.suspend(Suspension(name, 0, awaited, until), lambda: _awaited(names))
+        self._check_cancelled(name, is_over=True)
+        if row.state == StepState.FAILED:  # a late notification is left for the next wait
+            what = " or ".join(map(repr, names))
+            self._raise(TimeoutError(f"nobody has notified {self._flow} {self.journal.id} of {what} in time"))
+        taken = msgspec.json.decode(row.body, type=Taken | None)
+        notification = self._first_untaken(names[0] if taken is None else taken.name)
+        assert notification is not None
+        self._taken[notification.step[1:]] = notification.item
+        self._latest_deadline = max(self._latest_deadline, (taken and taken.until) or 0.0)
+        return notification.step[1:], msgspec.json.decode(notification.body)
+
+    def _first_untaken(self, name: str) -> Row | None:
+        rows, index = self._history.notifications.get(name, ()), self._next_notification.get(name, 0)
+        while index < len(rows) and rows[index].item <= self._taken.get(name, 0):
+            index += 1
+        self._next_notification[name] = index
+        return rows[index] if index < len(rows) else None
+
+    def _take(self, name: str, row: Row | None, taken: Taken) -> Row:
+        journal, body = self.journal, msgspec.json.encode(taken)
+        if row is None:
+            return journal.checkpoint(name, StepState.DONE, "", body)
+        row = journal.advance(row, StepState.DONE, body)
+        store = journal.store
+        if taken.until is not None and store.broker.sees_inside:  # otherwise the timer arrives and is ignored
+            store.call(lambda: store.broker.cancel(store.signals, timer_id(journal.id, journal.record, name), False))
+        return row
+
+    def _deadline(self, row: Row | None, timeout: Pause | None) -> float | None:
+        """Returns the stored deadline of a wait that has begun, and computes that of a new one."""
+        if row is not None:
+            return msgspec.json.decode(row.body, type=float | None)
+        return None if timeout is None else self._end_of(timeout)
+
+    def _end_of(self, pause: Pause) -> float:
+        """Returns when a sleep or a timeout ends, in seconds since the epoch. Raises DeclarationError."""
+        now = self._attempt.clock()
+        seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
+        if isinstance(seconds, datetime) and seconds.utcoffset() is not None:
+            seconds = seconds.timestamp() - now
+        if not isinstance(seconds, int | float) or not seconds <= MAX_DELAY:
+            raise DeclarationError(
+                f"{self._flow} cannot wait for {pause!r}: give seconds, a timedelta or a datetime with a time zone, "
+                "up to a year from now"
+            )
+        return now + max(0.0, seconds)
+
+    # Changing course
+
+    def patched(self, patch: str) -> bool:
+        """Returns whether the flow takes the new code. It does no I/O: until the next checkpoint is stored, every
+        replay finds the same answer."""
+        if patch not in self._patches:
+            check_name(patch)
+            name, row = self._history.next_named(f"patched {patch}")
+            self._patches[patch] = row is not None or not self._history.is_replaying
+            if row is None and self._patches[patch]:
+                self.journal.note_later(name)
+        return self._patches[patch]
+
+    def restart(self, payload: Any) -> NoReturn:
+        queue, event = self.definition.queue, self.journal.record.event
+        assert event is not None
+        fresh = message_of(queue, payload, event.id, headers_of(queue, None))
+        headers = {name: value for name, value in event.headers.items() if name != h.VERSION} | fresh.headers
+        self.journal.restart(Message(event.id, fresh.body, headers, event.published), self._taken)
+
+    # The end
+
+    def conclude(self, returned: Any, error: BaseException | None) -> None:
+        """Stores how the function has ended. Raises LeaveFunction, or the function's exception if the flow has
+        failed."""
+        if self._leave is not None:
+            raise self._leave
+        if error is not None and (self._cancellation is None or not isinstance(error, EventCancelled)):
+            if isinstance(error, StepFailed) and (error.step, 0) in self._history.rows:
+                self._prepare_requeue(error)
+            raise error
+        try:
+            body = b"null" if error is not None else encoded(returned, self.definition.queue.max_bytes)
+        except WrongReply as wrong:
+            raise DeclarationError(f"{self._flow}: {wrong}") from wrong
+        # A timer of an earlier version looks like a start, so the flow must not be forgotten before it has arrived.
+        self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
+
+    def _prepare_requeue(self, error: StepFailed) -> None:
+        if error is self._outcome:
+            self.journal.forget_failure(error.step)
+        else:
+            error.add_note(
+                "\nThe flow has gone on after this failure, so a requeue does not run the step again. "
+                "Use rewind_flow for that."
+            )
+
+
+def _failure(row: Row) -> StepFailed:
+    """Returns the exception for the checkpoint of a failed step."""
+    return msgspec.json.decode(row.body, type=Failure).exception(row.step)
+
+
+def _shape_of_item(row: Row) -> str:
+    return row.source if row.state == StepState.DONE else ""
+
+
+def _wait_base(names: Sequence[str]) -> str:
+    """Returns the beginning of the name of a wait's checkpoint, which must fit into a column of 255 characters."""
+    listed = ", ".join(sorted(set(names)))
+    if len(listed) > 200:
+        listed = f"{listed[:180]} {blake2b(listed.encode(), digest_size=8).hexdigest()}"
+    return f"wait_for {listed}"
+
+
+def _duration(seconds: float) -> str:
+    return str(timedelta(seconds=round(seconds))).removesuffix(", 0:00:00")
+
+
+def _awaited(names: Sequence[str]) -> str:
+    return "the notification " + " or ".join(map(repr, names))

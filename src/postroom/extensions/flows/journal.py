@@ -1,0 +1,215 @@
+"""One delivery's hold on a flow: it claims the flow, stores checkpoints, and suspends or ends it."""
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from postroom.extensions.results.results import Row
+from postroom.extensions.results.states import FlowState, StepState
+from postroom.queues.signals import Drop, Retry
+from postroom.runtime.attempt import Attempt
+from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
+
+from . import exactly_once
+from .definition import Definition
+from .failure import CANCELLED
+from .history import ONCE, History
+from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
+from .record import NOTIFIED, Record, Stored, Suspension
+from .step_key import step_key_in
+from .store import FlowStore
+
+log = logging.getLogger("postroom")
+
+STALL_TIMEOUT: Final = 7200.0
+"""Seconds without a finished step after which another event may take over a flow. No retry waits for over an hour."""
+STALL_CHECK_INTERVAL: Final = 600.0
+"""Seconds after which a duplicate event checks again whether it is needed."""
+REMEMBERED_NOTIFICATIONS: Final = 100
+"""How many notifications of earlier turns are kept to recognise their duplicates."""
+
+
+class LeaveFunction(BaseException):
+    """Unwinds a flow's function, past its ``except Exception``. ``error`` is the exception or signal that the attempt
+    ends with. If it is None, the event is acknowledged, and another event resumes the flow."""
+
+    def __init__(self, error: BaseException | None) -> None:
+        super().__init__()
+        self.error = error
+
+
+class Ended(Exception):
+    """The flow has ended before this delivery, with this ``result``."""
+
+    def __init__(self, result: Any) -> None:
+        super().__init__()
+        self.result = result
+
+
+class Journal:
+    """Claims the flow for an attempt's event, and loads its ``history``. Raises LeaveFunction if the event may not
+    run the flow, and Ended if the flow is done. Every write is fenced: if another delivery has claimed the flow
+    meanwhile, it raises LeaveFunction."""
+
+    def __init__(self, definition: Definition, attempt: Attempt) -> None:
+        self._definition = definition
+        self._attempt = attempt
+        (self.event,) = attempt.messages
+        self.id = self.event.id
+        self.store = FlowStore(definition.queue.name)
+        self.has_transactions = False
+        """Whether the function has steps that store their results in the application's database."""
+        self._results = self.store.results
+        self._lease = new_id()
+        self._unwritten: list[str] = []
+        self._stored = self._claim()
+        if self.record.forget:
+            self._results.forget_named(self.id, self.record.forget)
+            self._continue(Amends(self._lease))
+        # The rows are read after the claim, because a result that arrived before it has woken nobody.
+        label = f"flow {definition.queue.name!r} {self.id}"
+        self.history = History(label, self._results.steps_of(self.id), self.record.turn)
+
+    @property
+    def record(self) -> Record:
+        return self._stored.record
+
+    def _claim(self) -> Stored:
+        before = self.store.load(self.id)
+        arrived = Delivered(self.store.queue, self.event, self._lease)
+        stored, action = self.store.apply(self.id, before, arrived)
+        if action is Action.POSTPONE and time.time() - self._results.latest_change(self.id) >= STALL_TIMEOUT:
+            stored, action = self.store.apply(self.id, stored, msgspec.structs.replace(arrived, stalled=True))
+        if stored is None or action is Action.IGNORE:
+            raise LeaveFunction(None)
+        if action is Action.POSTPONE:
+            raise LeaveFunction(Retry("another event runs this flow", after=STALL_CHECK_INTERVAL))
+        if action is Action.ARM:
+            self.store.arm(self.id, stored)
+            raise LeaveFunction(None)
+        if action is Action.REPORT:  # the process that ended the flow may have died before it had done this
+            self.has_transactions = True
+            self._conclude(stored)
+            raise Ended(msgspec.json.decode(stored.result))
+        return stored
+
+    # Checkpoints
+
+    def note_later(self, name: str) -> None:
+        """Stores an empty checkpoint before the next one."""
+        self._unwritten.append(name)
+
+    def checkpoint(self, name: str, state: StepState, source: str, body: bytes) -> Row:
+        """Stores a new checkpoint. Returns the stored one, which is that of an earlier delivery if that was
+        faster."""
+        unwritten, self._unwritten = self._unwritten, []
+        for each in unwritten:
+            self.checkpoint(each, StepState.DONE, "", b"true")
+        # The times put the checkpoints in order, even if the clocks of two machines differ.
+        row = Row(name, 0, state, source, body, max(time.time(), self.history.latest + 0.001))
+        while not self._results.add_step(self.id, self._stored.version, row):
+            self.refresh()
+            if (found := self._results.one(self.id, name)) is not None:
+                row = found
+                break
+        return self._noted(row)
+
+    def advance(self, row: Row, state: StepState, body: bytes) -> Row:
+        """Changes a checkpoint's state, and returns the stored checkpoint."""
+        if self._results.change_step(self.id, row.step, row.state, state, body):
+            return self._noted(Row(row.step, 0, state, row.source, body, row.at))
+        self.refresh()
+        return self._noted(self._results.one(self.id, row.step) or row)
+
+    def _noted(self, row: Row) -> Row:
+        self.history.add(row)
+        self._attempt.checkpointed = True
+        return row
+
+    def forget_failure(self, name: str) -> None:
+        """Lets a failed step, or the failed items of a parallel one, run again if the flow is requeued."""
+        self.refresh()
+        row = self.history.rows[name, 0]
+        if row.state == StepState.FAILED:
+            self._results.forget_named(self.id, [name])
+        else:
+            self._results.change_step(self.id, name, row.state, StepState.RESERVED, row.body)
+            self._results.forget_failed_items(self.id, name)
+
+    def refresh(self) -> None:
+        """Reads the flow's state again, which a cancellation may have changed."""
+        stored = self.store.load(self.id)
+        if stored is None or not holds(stored, self._lease):
+            self._lose(stored)
+        self._stored = stored
+
+    def _lose(self, stored: Stored | None) -> NoReturn:
+        # The event is not acknowledged, because the other delivery may be of the same one, and may still need it.
+        is_running = stored is not None and stored.state is FlowState.RUNNING and stored.runner == self._stored.runner
+        after = STALL_CHECK_INTERVAL if is_running else 0
+        raise LeaveFunction(Retry("another delivery has taken over this flow", after=after))
+
+    # Changes of the flow's state
+
+    def _continue(self, arrived: Suspends | Restarts | Amends | Returns, kept: float = 0.0) -> Action:
+        stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._definition.keep_results)
+        if stored is None or action is Action.POSTPONE:
+            self._lose(stored)
+        self._stored = stored
+        return action
+
+    def cancel_at(self, operation: str) -> None:
+        """Records where EventCancelled is raised, so that every replay raises it there."""
+        self._continue(Amends(self._lease, operation))
+        self._attempt.checkpointed = True
+
+    def suspend(self, suspension: Suspension, describe: Callable[[], str] | None = None) -> NoReturn:
+        self._continue(Suspends(self._lease, suspension))
+        self.store.arm(self.id, self._stored, first=True)
+        if describe is not None:
+            log.info("%s %s is suspended: the flow waits for %s", self.store.queue, self.id, describe())
+        raise LeaveFunction(None)
+
+    def restart(self, event: Message, taken: dict[str, int]) -> NoReturn:
+        """Begins the next turn. ``taken`` has the number of the last notification of each name that was taken."""
+        if self.has_transactions:
+            self.refresh()
+            exactly_once.forget(self.store.queue, self.id, self._definition.using, ONCE)
+        notifications = self.history.notifications
+        used = [row for name, rows in notifications.items() for row in rows if row.item <= taken.get(name, 0)]
+        old = sorted(used, key=lambda row: row.at)[:-REMEMBERED_NOTIFICATIONS]
+        taken = {name: number for name, number in taken.items() if notifications.get(name)}
+        if self._continue(Restarts(self._lease, event, taken)) is Action.REPORT:
+            self._conclude(self._stored)
+        # Nothing reads these rows any more. If this process dies now, the next restart deletes them.
+        self._results.forget_named(self.id, sorted(self.history.obsolete | {step for step, _ in self.history.rows}))
+        for step, item in {row.step: row.item for row in sorted(old, key=lambda row: row.item)}.items():
+            assert step.startswith(NOTIFIED)
+            self._results.forget_items(self.id, step, item)
+        self.store.arm(self.id, self._stored)
+        raise LeaveFunction(None)
+
+    def end(self, result: bytes, keep_until: float) -> None:
+        """Stores the flow's result, which is kept at least until the time ``keep_until``, and deletes its
+        checkpoints. Raises LeaveFunction if it was cancelled."""
+        kept = max(self._definition.keep_results, keep_until - self._attempt.clock())
+        self._continue(Returns(self._lease, result), kept)
+        self._conclude(self._stored)
+        self._results.clean()
+
+    def _conclude(self, ended: Stored) -> None:
+        self._results.forget_steps(self.id)
+        if self.has_transactions:
+            exactly_once.forget(self.store.queue, self.id, self._definition.using)
+        if ended.state is FlowState.DONE:
+            return
+        if h.STEP in self.event.headers:
+            key = step_key_in(self.event)
+            FlowStore(key.queue).fail_item(key, CANCELLED)
+        if self.store.broker.sees_inside:  # the timer of a sleep, or a retry, may be left
+            self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, False))
+        raise LeaveFunction(Drop("the flow was cancelled"))

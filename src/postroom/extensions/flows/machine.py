@@ -1,0 +1,295 @@
+"""The state machine of a flow: a pure function from its stored state and an input to its next state and an action.
+
+Brokers deliver events twice, late and out of order, so every event of a flow has a *token*, and only one token runs
+the flow at a time. A *start* is an event that somebody has published. A *wake-up* is published by Postroom for one
+suspension, and each has a token of its own. An event is *responsible* for a flow if it is its runner, or a wake-up
+for its current suspension. Only such an event may change the flow, and one that was ignored never becomes
+responsible.
+
+    input       no row     RUNNING           WAITING, SLEEPING     DEAD             DONE, CANCELLED
+    ─────────────────────────────────────────────────────────────────────────────────────────────────
+    Delivered
+     responsible           RUNNING, run      RUNNING, run          RUNNING, run     report
+     a start    RUNNING,   postpone; if it   arm                   WAITING, arm     report
+                run        has stalled:
+                           WAITING, arm
+     other      ignore     ignore            arm, if it has        ignore           report
+                                             suspended the flow
+    Suspends               WAITING or
+                           SLEEPING, arm
+    Restarts               WAITING, arm
+    Amends                 RUNNING, run
+    Returns                DONE or
+                           CANCELLED, report
+    Cancel      CANCELLED  flagged; if taken flagged, arm          flagged
+                (a child)  over: WAITING, arm
+    Rewind                                   WAITING, arm          WAITING, arm
+    Buried                 DEAD, report      DEAD, report
+    Dropped                CANCELLED, report CANCELLED, report     CANCELLED, report
+
+``Suspends``, ``Restarts``, ``Amends`` and ``Returns`` come from the running function, and count only while its
+delivery holds the lease. ``Buried`` and ``Dropped`` count only for a responsible event.
+"""
+
+from enum import Enum, auto
+from typing import assert_never
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from postroom.extensions.results.states import ENDED, FlowState
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+from .record import NOTIFIED, SUSPENDED, Record, Stored, Suspension
+
+
+class Action(Enum):
+    """What the caller does after the new state is stored."""
+
+    RUN = auto()
+    """Replay the function, or continue it."""
+    ARM = auto()
+    """Make sure that the flow will resume: publish a wake-up if it can do so now, and otherwise its timer."""
+    REPORT = auto()
+    """Pass the flow's outcome to whoever waits for it."""
+    POSTPONE = auto()
+    """Deliver the event again later, because it may still be needed."""
+    IGNORE = auto()
+
+
+class Delivered(Struct, frozen=True):
+    """An event has arrived. ``lease`` is new for each delivery. ``stalled``: the flow has long made no progress."""
+
+    queue: str
+    event: Message
+    lease: str
+    stalled: bool = False
+
+
+class Suspends(Struct, frozen=True):
+    """The function has reached a sleep, a wait or a parallel step that is not over."""
+
+    lease: str
+    suspension: Suspension
+
+
+class Restarts(Struct, frozen=True):
+    """The function has called ``Run.restart``. ``event`` has the new payload."""
+
+    lease: str
+    event: Message
+    taken: dict[str, int]
+
+
+class Amends(Struct, frozen=True):
+    """The function continues, and has deleted the checkpoints in ``Record.forget``. With ``cancelled_at``, it is
+    about to raise EventCancelled at that operation."""
+
+    lease: str
+    cancelled_at: str = ""
+
+
+class Returns(Struct, frozen=True):
+    """The function has returned this JSON, or has ended with EventCancelled."""
+
+    lease: str
+    result: bytes
+
+
+class Cancel(Struct, frozen=True):
+    """Somebody has cancelled the flow. ``request`` identifies the call. ``take_over`` is the lease of a runner that
+    is known not to execute the function now. With ``unborn``, a flow that has not begun is cancelled too."""
+
+    request: str
+    take_over: str | None = None
+    unborn: bool = False
+
+
+class Rewind(Struct, frozen=True):
+    """Somebody wants these steps to run again. ``lease`` is that of the state in which they were chosen, and
+    ``instance`` is new."""
+
+    lease: str
+    steps: list[str]
+    instance: str
+    queue: str
+    event: Message
+
+
+class Buried(Struct, frozen=True):
+    """An event becomes a dead letter."""
+
+    event: Message
+    reason: str
+
+
+class Dropped(Struct, frozen=True):
+    """An event is discarded without a result."""
+
+    event: Message
+
+
+Input = Delivered | Suspends | Restarts | Amends | Returns | Cancel | Rewind | Buried | Dropped
+Transition = tuple[Stored | None, Action]
+
+
+def transition(stored: Stored | None, arrived: Input) -> Transition:
+    """Returns the next state and the action. ``stored`` is None if the flow has not begun or was deleted."""
+    match arrived:
+        case Delivered():
+            return _delivered(stored, arrived)
+        case Suspends() | Restarts() | Amends() | Returns():
+            if stored is None or not holds(stored, arrived.lease):
+                return stored, Action.POSTPONE
+            return _continued(stored, arrived)
+        case Cancel():
+            return _cancelled(stored, arrived)
+        case Rewind():
+            return _rewound(stored, arrived)
+        case Buried() | Dropped():
+            return _discarded(stored, arrived)
+    assert_never(arrived)
+
+
+def token_of(event: Message) -> str:
+    """Returns what identifies an event across its redeliveries, retries and requeues."""
+    return h.text(event.headers, h.RUNNER) or f"@{event.published!r}"
+
+
+def wake_up_token(record: Record, unique: str) -> str:
+    return f"{record.lease}/{unique}"
+
+
+def holds(stored: Stored, lease: str) -> bool:
+    """Returns whether the delivery with this lease still runs the flow."""
+    return stored.state is FlowState.RUNNING and stored.record.lease == lease
+
+
+def template(event: Message) -> Message:
+    """Returns an event as wake-ups copy it. It has no past failures, and no expiry, because the flow has begun."""
+    obsolete = (h.RUNNER, h.GENERATION, h.PUT_OFF) + (() if h.REPLY_TO in event.headers else (h.DEADLINE,))
+    headers = {name: value for name, value in h.revived(event.headers).items() if name not in obsolete}
+    return Message(event.id, event.body, headers, event.published)
+
+
+def _is_responsible(stored: Stored, event: Message) -> bool:
+    token = token_of(event)
+    if stored.state in SUSPENDED and token.startswith(wake_up_token(stored.record, "")):
+        return True
+    # An earlier version did not store which event a dead flow had.
+    return token == stored.runner or (stored.state is FlowState.DEAD and not stored.runner)
+
+
+def _delivered(stored: Stored | None, arrived: Delivered) -> Transition:
+    event = arrived.event
+    token, is_start = token_of(event), h.RUNNER not in event.headers
+    if stored is None:
+        if not is_start:
+            return None, Action.IGNORE
+        record = Record(arrived.queue, template(event), lease=arrived.lease, instance=arrived.lease)
+        return Stored(FlowState.RUNNING, token, record), Action.RUN
+    if stored.state in ENDED:
+        return stored, Action.REPORT
+    record = stored.record
+    if _is_responsible(stored, event):
+        return _claimed(stored, arrived), Action.RUN
+    if stored.state in SUSPENDED:
+        # The event that suspended the flow may have died before it armed it. It may also have been acknowledged
+        # already, so it must not run the flow itself.
+        needs_arming = is_start or token == record.previous or not record.lease
+        return stored, Action.ARM if needs_arming else Action.IGNORE
+    if not is_start:
+        return stored, Action.IGNORE
+    if stored.state is FlowState.DEAD:
+        is_late_copy = record.event is not None and token == token_of(record.event)
+        if is_late_copy:
+            return stored, Action.IGNORE
+    elif not arrived.stalled:
+        # Usually the flow was published twice. But an event that another program has published to RabbitMQ without a
+        # timestamp also looks like a new start at each delivery.
+        return stored, Action.POSTPONE
+    if record.event is None:
+        return _claimed(stored, arrived), Action.RUN
+    return _suspended(replace(stored, runner=token), Suspension()), Action.ARM
+
+
+def _claimed(stored: Stored, arrived: Delivered) -> Stored:
+    """Gives the flow to this delivery. An earlier delivery of the same event can then store nothing more."""
+    record = replace(
+        stored.record,
+        queue=arrived.queue,
+        event=stored.record.event or template(arrived.event),
+        step="",
+        lease=arrived.lease,
+        previous="",
+        suspension=Suspension(),
+        reason="",
+    )
+    return Stored(FlowState.RUNNING, token_of(arrived.event), record)
+
+
+def _suspended(stored: Stored, suspension: Suspension, **changes: object) -> Stored:
+    names = list(suspension.notifications)
+    step = NOTIFIED + names[0] if names else suspension.operation
+    previous = stored.record.previous if stored.state in SUSPENDED else stored.runner
+    record = replace(stored.record, step=step, previous=previous, suspension=suspension, reason="", **changes)
+    if suspension.until is None or names:
+        return Stored(FlowState.WAITING, "", record)
+    # An earlier version resumes a sleeping flow only for the token in its row, which matters while both versions run.
+    return Stored(FlowState.SLEEPING, wake_up_token(record, "timer"), record)
+
+
+def _continued(stored: Stored, arrived: Suspends | Restarts | Amends | Returns) -> Transition:
+    record = stored.record
+    if isinstance(arrived, Amends):
+        amended = replace(record, forget=[], cancelled_at=arrived.cancelled_at or record.cancelled_at)
+        return replace(stored, record=amended), Action.RUN
+    if isinstance(arrived, Suspends):
+        cancelled_at = record.cancelled_at or (arrived.suspension.operation if record.cancellation else "")
+        return _suspended(stored, arrived.suspension, cancelled_at=cancelled_at), Action.ARM
+    if isinstance(arrived, Restarts):
+        if record.cancelled_at:
+            return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
+        return _suspended(stored, Suspension(), event=arrived.event, turn=record.turn + 1, taken=arrived.taken), (
+            Action.ARM
+        )
+    if record.cancellation:
+        return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
+    return Stored(FlowState.DONE, stored.runner, result=arrived.result), Action.REPORT
+
+
+def _cancelled(stored: Stored | None, arrived: Cancel) -> Transition:
+    if stored is None:
+        return (Stored(FlowState.CANCELLED) if arrived.unborn else None), Action.IGNORE
+    if stored.state in ENDED:
+        return stored, Action.IGNORE
+    record = stored.record
+    if not record.cancellation:
+        record = replace(record, cancellation=arrived.request, cancelled_at=record.suspension.operation)
+        stored = replace(stored, record=record)
+    if stored.state in SUSPENDED:
+        return stored, Action.ARM
+    if arrived.take_over is not None and holds(stored, arrived.take_over) and record.event is not None:
+        return _suspended(stored, Suspension()), Action.ARM
+    return stored, Action.IGNORE
+
+
+def _rewound(stored: Stored | None, arrived: Rewind) -> Transition:
+    if stored is None or stored.state not in (*SUSPENDED, FlowState.DEAD) or stored.record.lease != arrived.lease:
+        return stored, Action.IGNORE
+    forget = list(dict.fromkeys(stored.record.forget + arrived.steps))
+    changes = {"queue": arrived.queue, "event": arrived.event, "instance": arrived.instance, "forget": forget}
+    return _suspended(stored, Suspension(), **changes), Action.ARM
+
+
+def _discarded(stored: Stored | None, arrived: Buried | Dropped) -> Transition:
+    if stored is None:
+        return None, Action.IGNORE if h.RUNNER in arrived.event.headers else Action.REPORT
+    if stored.state in ENDED or not _is_responsible(stored, arrived.event):
+        return stored, Action.IGNORE
+    token = token_of(arrived.event)
+    if isinstance(arrived, Dropped):
+        return Stored(FlowState.CANCELLED, token), Action.REPORT
+    record = replace(stored.record, step="", suspension=Suspension(), reason=arrived.reason)
+    return Stored(FlowState.DEAD, token, record), Action.REPORT

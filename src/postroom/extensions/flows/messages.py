@@ -1,0 +1,75 @@
+"""The payloads of a flow's two companion queues: ``NAME.steps`` and ``NAME.signals``.
+
+The queue of signals is ordered by the flow's id, and runs none of the application's code. So a notification is never
+held up by a slow step, and is stored before any timeout that was published after it.
+"""
+
+import time
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+
+from postroom.queues.queue import bounded_key
+from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
+
+TIMER_PREFIX: Final = "timer-"
+"""Begins the id of every ``Timer``."""
+
+
+class Call(Struct, tag="call"):
+    """A parallel step. With ``once``, the function runs in a transaction that stores its result. ``shape`` restores
+    the types of arguments that have no annotation. The other fields are those of ``Run.options``."""
+
+    function: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    once: bool = False
+    shape: Any = UNSET
+    max_attempts: int | UnsetType = UNSET
+    timeout: float | UnsetType = UNSET
+
+
+class Notification(Struct, tag="notification"):
+    """The payload of ``notify_flow``. Without an ``event_id``, it is deduplicated by the id of its event."""
+
+    flow: str
+    name: str
+    value: Any
+    event_id: str = ""
+
+
+class Cancellation(Struct, tag="cancellation", omit_defaults=True):
+    """Cancels a flow. ``running`` is the argument of ``cancel_event``. ``child``: the flow's parent was cancelled.
+    ``repeat``: the signal is sent once more later, in case the broker's own cancellation has deleted the wake-up."""
+
+    flow: str
+    running: bool = False
+    child: bool = False
+    repeat: bool = False
+
+
+class Timer(Struct, tag="timer"):
+    """Becomes due at the deadline of the wait with this ``lease``. A delayed event has no place in an order, so its
+    worker publishes the ``Timeout``."""
+
+    flow: str
+    lease: str
+
+
+class Timeout(Struct, tag="timeout"):
+    """Ends the wait with this ``lease``, unless it has been notified."""
+
+    flow: str
+    lease: str
+
+
+Signal = Notification | Cancellation | Timer | Timeout
+
+
+def message_for(signal: Signal, event_id: str | None = None, ordered: bool = True) -> Message:
+    """Returns the event for a signal. It is built by hand, because this process may not have declared the queue. The
+    header ``RUNNER`` keeps consumers from taking two signals with one id for deliveries of the same event."""
+    headers = {h.RUNNER: new_id(), **({h.KEY: bounded_key(signal.flow)} if ordered else {})}
+    return Message(event_id or new_id(), msgspec.json.encode(signal), dict(headers), time.time())

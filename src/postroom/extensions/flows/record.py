@@ -1,0 +1,94 @@
+"""The stored state of a flow: its own row in the table ``results``."""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.extensions.results.results import Row
+from postroom.extensions.results.states import ENDED, FlowState
+from postroom.wire.message import Message
+
+NOTIFIED: Final = "?"
+"""The prefix of the step under which notifications are stored."""
+
+SUSPENDED: Final = (FlowState.WAITING, FlowState.SLEEPING)
+
+
+class Suspension(Struct, frozen=True, omit_defaults=True):
+    """What a suspended flow waits for. Without an ``operation``, it can resume at once.
+
+    ``operation`` is the name of the sleep, wait or parallel step. ``items`` is the number of the step's results.
+    ``notifications`` maps each awaited name to the number of the last notification that the flow has taken. ``until``
+    is the end of the sleep or the deadline of the wait, in seconds since the epoch.
+    """
+
+    operation: str = ""
+    items: int = 0
+    notifications: dict[str, int] = {}
+    until: float | None = None
+
+
+class Record(Struct, frozen=True, omit_defaults=True):
+    """The body of the row of a flow that has not ended. An earlier version stored only the first three fields, and
+    only while a flow waited."""
+
+    queue: str = ""
+    event: Message | None = None
+    """The template for wake-ups."""
+    step: str = ""
+    """The step whose items the flow waits for."""
+    lease: str = ""
+    """Unique for each delivery that claims the flow. While the flow is suspended, it identifies the suspension."""
+    previous: str = ""
+    """The token of the event that has suspended the flow."""
+    suspension: Suspension = Suspension()
+    instance: str = ""
+    """Distinguishes this flow from earlier ones with its id, and changes when it is rewound."""
+    turn: int = 0
+    """How often the flow has called ``Run.restart``."""
+    taken: dict[str, int] = {}
+    """The number of the last notification of each name that earlier turns have taken."""
+    cancellation: str = ""
+    """The id of the request that has cancelled the flow."""
+    cancelled_at: str = ""
+    """The operation that raises EventCancelled."""
+    forget: list[str] = []
+    """The checkpoints to delete before the next replay, because the flow was rewound."""
+    reason: str = ""
+    """Why the flow is dead."""
+
+
+class Stored(Struct, frozen=True):
+    """A flow's state. ``runner`` is the token of the event that runs the flow, or of its dead letter. ``result`` is
+    the JSON that an ended flow has returned. ``version`` changes with every write, and is also the time of it."""
+
+    state: FlowState
+    runner: str = ""
+    record: Record = Record()
+    result: bytes = b"null"
+    version: float = 0.0
+
+    def body(self) -> bytes:
+        return self.result if self.state in ENDED else msgspec.json.encode(self.record)
+
+
+_decode = msgspec.json.Decoder(Record | float | str | None).decode
+
+
+def stored_in(row: Row) -> Stored:
+    """Decodes a flow's own row. An earlier version stored a sleeping flow's time, or a dead flow's reason, as the
+    body."""
+    state = FlowState(row.state)
+    if state in ENDED:
+        return Stored(state, row.source, result=row.body, version=row.at)
+    match _decode(row.body):
+        case Record() as record:
+            pass
+        case float(until):
+            record = Record(suspension=Suspension(until=until))
+        case str(reason):
+            record = Record(reason=reason)
+        case _:
+            record = Record()
+    return Stored(state, row.source, record, version=row.at)

@@ -1,0 +1,209 @@
+"""Notifications, timeouts and cancellations: how they are sent to a flow, and the worker that stores them."""
+
+import time
+from contextlib import closing
+from typing import Any, Final
+
+import msgspec
+
+from postroom.brokers.base import Cancelling
+from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
+from postroom.extensions.results.states import ENDED, FlowState, StepState
+from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
+from postroom.queues import registry
+from postroom.queues.queue import SIGNALS_SUFFIX, Queue
+from postroom.relay.sources import sources
+from postroom.runtime.runtime import current
+from postroom.wire.message import Message, check_id
+
+from .machine import Action, Cancel
+from .messages import Cancellation, Notification, Signal, Timer, message_for
+from .record import NOTIFIED, Stored
+from .store import PRECISION, FlowStore
+
+MAX_NAME_LENGTH: Final = 128
+
+NOTIFICATION_RETENTION: Final = 365 * 86400.0
+"""Seconds for which a notification is kept if its flow has not started."""
+OUTBOX_INTERVAL: Final = 2.0
+"""Seconds after which a timer checks again whether older notifications still wait in an outbox."""
+REPEAT_DELAY: Final = 60.0
+"""Seconds after which a cancellation is repeated."""
+
+
+def notify_flow(
+    queue: Queue[Any] | str,
+    flow_id: str,
+    name: str,
+    value: Any = None,
+    *,
+    event_id: str | None = None,
+    using: str | None = None,
+    connection: Any = None,
+) -> None:
+    """Notifies a flow, so that its ``Run.wait_for(name)`` returns ``value``. The notification may arrive before the
+    flow waits. If the flow has ended, it is ignored.
+
+    ``queue`` is the flow's queue, and ``flow_id`` is the id of the event that started the flow. Of several
+    notifications with the same name and ``event_id``, the flow gets only the first. Transactions, ``using``,
+    ``connection`` and exceptions are those of ``queue_json_publish``. Raises UnknownQueue if the queue has no flow.
+    """
+    if connection is None:
+        refuse_on_a_loop("notify_flow", "anotify_flow")
+    event = _notification(queue, flow_id, name, value, event_id)
+    queue_json_publish(_signals_of(queue), event, using=using, connection=connection)
+
+
+async def anotify_flow(
+    queue: Queue[Any] | str, flow_id: str, name: str, value: Any = None, *, event_id: str | None = None
+) -> None:
+    """Notifies a flow like ``notify_flow``, from async code."""
+    await aqueue_json_publish(_signals_of(queue), _notification(queue, flow_id, name, value, event_id))
+
+
+def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any, event_id: str | None) -> Notification:
+    """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
+    if not isinstance(flow_id, str):
+        raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
+    check_id(registry.queue(queue).name, flow_id)
+    if event_id is not None:
+        check_id(registry.queue(queue).name, event_id)
+    check_name(name)
+    return Notification(flow_id, name, value, event_id or "")
+
+
+def check_name(name: str) -> None:
+    """Raises PostroomError if this cannot be the name of a notification."""
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or not name.isprintable():
+        raise PostroomError(
+            f"a notification's name has 1 to {MAX_NAME_LENGTH} printable characters, not {name!r:.130}"
+        )
+
+
+def has_flow(queue: str) -> bool:
+    """Returns whether this process has declared a flow for the queue."""
+    return queue + SIGNALS_SUFFIX in current().registry.assignments
+
+
+def _signals_of(queue: Queue[Any] | str) -> str:
+    """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
+    name = registry.queue(queue).name
+    if registry.assignment(name) is None or not has_flow(name):
+        raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
+    return name + SIGNALS_SUFFIX
+
+
+# In the worker of the queue of signals
+
+
+def receive(queue: str, event: Message, signal: Signal) -> None:
+    """Carries out a signal for a flow of this queue. It is idempotent."""
+    store, flow = FlowStore(queue), signal.flow
+    stored = store.load(flow)
+    if isinstance(signal, Notification):
+        _store_notification(store, stored, signal, signal.event_id or event.id)
+    elif isinstance(signal, Cancellation):
+        _receive_cancellation(store, stored, signal, event)
+    elif stored is not None and stored.state is FlowState.WAITING and stored.record.lease == signal.lease:
+        suspension = stored.record.suspension
+        if suspension.until is None:
+            return  # the flow was rewound
+        if isinstance(signal, Timer):
+            if suspension.until - current().clock() <= PRECISION and _waits_in_outbox(store, suspension.until):
+                store.set_timer(flow, stored.record, OUTBOX_INTERVAL)
+            else:
+                store.arm(flow, stored)
+            return
+        if not store.is_notified(flow, stored.record):
+            deadline = msgspec.json.encode(suspension.until)
+            store.results.change_step(flow, suspension.operation, StepState.STARTED, StepState.FAILED, deadline)
+        store.wake_if_ready(flow)
+
+
+def _store_notification(store: FlowStore, stored: Stored | None, notification: Notification, source: str) -> None:
+    """Stores a notification after the others of its name, unless it is a duplicate, and wakes the flow."""
+    if stored is not None and stored.state in ENDED:
+        return
+    check_name(notification.name)
+    flow, step, body = notification.flow, NOTIFIED + notification.name, msgspec.json.encode(notification.value)
+    taken = 0 if stored is None else stored.record.taken.get(notification.name, 0)
+    while True:
+        last, is_duplicate = store.results.last_item(flow, step, source)
+        item = max(last, taken) + 1
+        if is_duplicate or store.results.add(flow, step, item, StepState.DONE, source, body, NOTIFICATION_RETENTION):
+            break  # otherwise a concurrent notification has taken this number
+    store.wake_if_ready(flow)
+
+
+def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:
+    """Returns whether a signal that was committed before the deadline has not reached the broker yet."""
+    if current().test_relay is not None:
+        return False
+    for source in sources():
+        try:
+            if source.used:
+                with closing(source.open()) as database:
+                    if any(each.queue == store.signals and each.since <= deadline for each in database.waiting()):
+                        return True
+        except OutboxError:
+            continue  # an outbox that cannot be read must not hold up every timeout
+    return False
+
+
+def _receive_cancellation(store: FlowStore, stored: Stored | None, signal: Cancellation, event: Message) -> None:
+    started = None if stored is None else stored.record.event
+    if not signal.child and started is not None and started.published > event.published:
+        is_the_same = stored is not None and stored.record.cancellation
+        if not is_the_same:
+            return  # the id was published again after the cancellation
+    if cancel(store, signal, event.id, stored) is not None and signal.repeat:
+        repeated = message_for(Cancellation(signal.flow), ordered=False)
+        store.publish(store.signals, lambda: [repeated], REPEAT_DELAY)
+
+
+def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored | None) -> Stored | None:
+    """Marks a flow as cancelled, and makes it run once more so that it can compensate. It is idempotent. Returns the
+    new state, or None if the flow has not begun or has ended.
+
+    A function that is executing notices the mark at its next checkpoint. With ``signal.running``, it is interrupted.
+    """
+    flow, take_over = signal.flow, None
+    if stored is not None and stored.state is FlowState.RUNNING:
+        if not is_executing(store, flow):
+            take_over = stored.record.lease
+        elif signal.running and not stored.record.cancelled_at:
+            # The mark comes first, so that the interruption is not mistaken for the dashboard's "stop".
+            store.apply(flow, stored, Cancel(request))
+            store.call(lambda: store.broker.cancel_in_hand(store.queue, flow, Cancelling.ANY))
+            stored = store.load(flow)
+            take_over = None if stored is None else stored.record.lease
+    stored, action = store.apply(flow, stored, Cancel(request, take_over, signal.child))
+    if stored is not None and action is Action.ARM:
+        store.arm(flow, stored)
+    return None if stored is None or stored.state in ENDED else stored
+
+
+def is_executing(store: FlowStore, flow: str) -> bool:
+    held = store.call(lambda: store.broker.look_in_hand(store.queue, flow))
+    return held is not None and held.running
+
+
+def cancel_now(store: FlowStore, flow: str, running: bool, stored: Stored) -> bool:
+    """Cancels a flow that has begun, for ``cancel_event``. Returns whether this call has cancelled it."""
+    if stored.state in (*ENDED, FlowState.DEAD) or stored.record.cancellation:
+        return False
+    if stored.state is FlowState.RUNNING and not running and is_executing(store, flow):
+        return False
+    # The signal comes first, so that a worker completes the cancellation if this process dies. It also does the
+    # interrupting, which must not happen twice.
+    event = message_for(Cancellation(flow, running))
+    started = stored.record.event
+    event.published = max(time.time(), 0.0 if started is None else started.published)
+    store.publish(store.signals, lambda: [event])
+    after, _ = store.apply(flow, stored, Cancel(event.id))
+    if after is None or after.state in ENDED:
+        return after is not None and after.state is FlowState.CANCELLED
+    suspension = after.record.suspension
+    if suspension.items and after.record.cancelled_at == suspension.operation:
+        store.abandon(flow, suspension.operation)
+    return after.record.cancellation == event.id

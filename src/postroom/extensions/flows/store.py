@@ -1,0 +1,207 @@
+"""Applies the state machine to a flow's row, and publishes the events that resume the flow."""
+
+import time
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from postroom.brokers.base import Broker
+from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Results, Row, results_of
+from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results
+from postroom.extensions.results.states import ENDED, FlowState, StepState
+from postroom.publish.publish import MAX_DELAY
+from postroom.queues.queue import SIGNALS_SUFFIX
+from postroom.runtime import runtime
+from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
+
+from .failure import CANCELLED, Failure
+from .fingerprint import details_in
+from .machine import Action, Input, transition, wake_up_token
+from .messages import TIMER_PREFIX, Cancellation, Timeout, Timer, message_for
+from .record import NOTIFIED, SUSPENDED, Record, Stored, stored_in
+from .step_key import StepKey, item_id
+
+T = TypeVar("T")
+
+PRECISION: Final = 0.05
+"""Seconds by which a sleep or a timeout may end early."""
+ITEMS_PER_QUERY: Final = 500
+
+_first_missing: dict[tuple[str, str, str], int] = {}
+"""The first item of each step that was missing at the last check. The next check starts there, and reads few rows."""
+
+
+class FlowStore:
+    """The flows of one queue. Without ``broker``, it is for a worker, whose calls are retried while the broker is
+    unavailable. Otherwise they raise BrokerError."""
+
+    def __init__(self, queue: str, broker: Broker | None = None) -> None:
+        self.queue = queue
+        self.signals = queue + SIGNALS_SUFFIX
+        self.broker = broker or runtime.broker()
+        self.results: Results = retrying_results(queue) if broker is None else results_of(broker, queue)
+        self._in_worker = broker is None
+
+    def call(self, act: Callable[[], T]) -> T:
+        """Calls a function that uses the broker."""
+        return retry_while_unavailable(act) if self._in_worker else act()
+
+    def load(self, flow: str) -> Stored | None:
+        row = self.results.one(flow)
+        return None if row is None else stored_in(row)
+
+    def apply(
+        self, flow: str, stored: Stored | None, arrived: Input, kept: float = DEFAULT_RETENTION
+    ) -> tuple[Stored | None, Action]:
+        """Stores the state that follows an input, and returns it with the action. ``stored`` is the latest state that
+        the caller knows: the write is a compare-and-swap. If the flow ends, its row is ``kept`` for so many
+        seconds."""
+        while True:
+            after, action = transition(stored, arrived)
+            if after is None or after == stored:
+                return after, action
+            version = round(max(time.time(), 0.0 if stored is None else stored.version + 0.001), 3)
+            after = replace(after, version=version)
+            row = Row("", 0, after.state, after.runner, after.body(), version)
+            before = None if stored is None else (stored.version, stored.runner)
+            if self.results.swap_own(flow, before, row, kept if after.state in ENDED else MAX_RETENTION):
+                return after, action
+            found = self.results.one(flow)
+            if found == row:  # the write has succeeded, and was repeated because its answer was lost
+                return after, action
+            stored = None if found is None else stored_in(found)
+
+    # Resuming a flow
+
+    def arm(self, flow: str, stored: Stored, first: bool = False) -> None:
+        """Makes sure that a suspended flow will resume. It is idempotent. Call it after the suspension is stored,
+        because a result that arrives earlier does not wake the flow. ``first``: the caller has just stored it."""
+        record, suspension = stored.record, stored.record.suspension
+        if suspension.items and record.cancelled_at == suspension.operation:
+            self.abandon(flow, suspension.operation)
+        if self._is_ready(flow, stored):
+            self._wake(flow, record)
+        elif suspension.until is None:
+            return
+        elif (left := suspension.until - runtime.current().clock()) <= PRECISION:
+            self.expire(flow, stored)
+        elif stored.state is FlowState.SLEEPING:
+            self._wake(flow, record, left, stored.runner if first else "")
+        else:
+            self.set_timer(flow, record, left)
+
+    def expire(self, flow: str, stored: Stored) -> None:
+        """Ends a sleep that is over. The timeout of a wait queues up behind the flow's notifications instead."""
+        if stored.state is FlowState.SLEEPING:
+            self._wake(flow, stored.record)
+        else:
+            self.publish(self.signals, lambda: [message_for(Timeout(flow, stored.record.lease))])
+
+    def set_timer(self, flow: str, record: Record, seconds: float) -> None:
+        event_id = timer_id(flow, record, record.suspension.operation)
+        self.publish(self.signals, lambda: [message_for(Timer(flow, record.lease), event_id, ordered=False)], seconds)
+
+    def wake_if_ready(self, flow: str) -> None:
+        """Wakes the flow if it is suspended and has what it waits for. Call it after storing something for it."""
+        stored = self.load(flow)
+        if stored is not None and stored.state is FlowState.WAITING and self._is_ready(flow, stored):
+            self._wake(flow, stored.record)
+
+    def is_notified(self, flow: str, record: Record) -> bool:
+        awaited = record.suspension.notifications.items()
+        return any(self.results.items(flow, NOTIFIED + name, taken + 1, 1) for name, taken in awaited)
+
+    def _is_ready(self, flow: str, stored: Stored) -> bool:
+        assert stored.state in SUSPENDED
+        record, suspension = stored.record, stored.record.suspension
+        if not suspension.operation or record.cancelled_at == suspension.operation:
+            return True
+        if suspension.items:
+            return self._is_complete(flow, suspension.operation, suspension.items)
+        if not suspension.notifications:
+            return False
+        if self.is_notified(flow, record):
+            return True
+        wait = None if suspension.until is None else self.results.one(flow, suspension.operation)
+        return wait is not None and wait.state == StepState.FAILED
+
+    def _wake(self, flow: str, record: Record, delay: float = 0.0, token: str = "") -> None:
+        """Publishes a wake-up. Each try has another token, because a publish that fails may still have succeeded."""
+        event, tokens = record.event, iter([token])
+        if event is None:  # an earlier version has put the flow to sleep, and its event is delayed
+            if record.cancellation:
+                self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
+            return
+
+        def wake_up() -> list[Message]:
+            headers = {**event.headers, h.RUNNER: next(tokens, "") or wake_up_token(record, new_id())}
+            return [Message(event.id, event.body, headers, event.published)]
+
+        self.publish(self.queue, wake_up, delay)
+
+    def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
+        """Publishes at once, and past the application's middleware, which has already seen the flow's event."""
+        timeout = runtime.publish_timeout()
+        self.call(lambda: self.broker.publish(queue, messages(), min(delay, MAX_DELAY), timeout))
+
+    # Steps that are events
+
+    def wants(self, key: StepKey) -> bool:
+        """Returns whether the flow still needs this item: it has no result, and the flow has not gone on without
+        it."""
+        if key.seed:
+            return self.results.awaits_item(key.flow, key.step, key.item, key.seed)
+        stored, item = self.load(key.flow), self.results.one(key.flow, key.step, key.item)
+        is_missing = item is None or item.state == StepState.STARTED
+        return is_missing and stored is not None and stored.state not in ENDED and not stored.record.cancellation
+
+    def store_item(self, key: StepKey, state: StepState, shape: str, body: bytes) -> None:
+        """Stores an item's result unless it has one, and wakes the flow if no other item is missing."""
+        self.results.add_item(key.flow, Row(key.step, key.item, state, shape, body, time.time()), key.seed)
+        self.wake_if_complete(key)
+
+    def fail_item(self, key: StepKey, failure: Failure) -> None:
+        self.store_item(key, StepState.FAILED, "", msgspec.json.encode(failure))
+
+    def wake_if_complete(self, key: StepKey) -> None:
+        if self._is_complete(key.flow, key.step, key.count):
+            self.wake_if_ready(key.flow)
+
+    def _is_complete(self, flow: str, step: str, count: int) -> bool:
+        known = self.queue, flow, step
+        first = start = _first_missing.pop(known, 1)
+        limit = 1  # usually the first missing one is still missing, and nothing else need be read
+        while first <= count:
+            there = self.results.items(flow, step, first, limit)
+            together = sum(item == first + number for number, item in enumerate(there))
+            first += together
+            if together < limit and first <= count:
+                if len(_first_missing) > 10_000:
+                    _first_missing.clear()
+                _first_missing[known] = first
+                return False
+            limit = ITEMS_PER_QUERY
+        # Failed items before ``start`` may have been deleted since this process saw them.
+        return start == 1 or self.results.count_items(flow, step) >= count
+
+    def abandon(self, flow: str, step: str) -> None:
+        """Gives up a parallel step: its child flows are cancelled, and its items that have not started never do."""
+        row = self.results.one(flow, step)
+        if row is None or row.state not in (StepState.RESERVED, StepState.STARTED):
+            return
+        details = details_in(row.source)
+        if details.children:
+            count = msgspec.json.decode(row.body, type=int)
+            missing = set(range(1, count + 1)).difference(self.results.items(flow, step, 1, count))
+            signals = [Cancellation(item_id(details.seed, item), child=True) for item in sorted(missing)]
+            self.publish(details.children + SIGNALS_SUFFIX, lambda: [message_for(each) for each in signals])
+        self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(CANCELLED))
+
+
+def timer_id(flow: str, record: Record, operation: str) -> str:
+    """Returns the id of a wait's timer, by which it is deleted if a notification comes first."""
+    return TIMER_PREFIX + blake2b(f"{flow} {record.instance} {operation}".encode(), digest_size=12).hexdigest()

@@ -1,0 +1,229 @@
+"""Converts the results and arguments of steps to JSON and back, so that every replay sees the same values.
+
+An annotation decides the type. Where there is none, a *shape* is stored beside the JSON. It records the places of
+values that JSON would turn into others, such as a ``datetime``, a set or an integer key.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pkgutil import resolve_name
+from typing import Any, Final, get_args
+from uuid import UUID
+
+import msgspec
+
+from postroom.errors import DeclarationError
+from postroom.wire.codec import BadBody, Codec, has_nan, is_pydantic, name_of, plain
+from postroom.wire.reply import WrongReply
+
+_SCALARS: Final[dict[str, type]] = {
+    kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
+}
+_PLAIN: Final = (str, int, float, bool, type(None))
+_SAFE_STRING: Final = "django.utils.safestring:SafeString"
+_VAGUE: Final = (Any, object, dict, list, set, frozenset)
+"""Annotations that do not say what is inside."""
+
+
+class SortedSet(set[Any]):
+    """A set that iterates in the same order in every process, so that a loop over it can be replayed."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(in_order(set.__iter__(self)))
+
+
+def in_order(items: Iterator[Any]) -> list[Any]:
+    listed = list(items)
+    try:
+        return sorted(listed)
+    except TypeError:
+        return sorted(listed, key=repr)
+
+
+class ValueType:
+    """Encodes and decodes the values of one annotation. Raises DeclarationError if they cannot be JSON."""
+
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+        self._is_vague = annotation in _VAGUE
+        self._decode: Callable[[bytes], Any]
+        if is_pydantic(annotation):
+            self._decode = Codec(annotation).decode
+        elif _mentions_pydantic(annotation):
+            self._decode = _pydantic_decoder(annotation)
+        elif isinstance(annotation, type) and issubclass(annotation, str) and hasattr(annotation, "__html__"):
+            self._decode = lambda body: annotation(msgspec.json.decode(body, type=str))
+        else:
+            Codec(Any if annotation is object else annotation)
+            self._decode = msgspec.json.Decoder(annotation, dec_hook=_nested_model).decode
+
+    def encode(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
+        """Returns the JSON of a value and its shape. Raises WrongReply unless ``decode`` will accept them."""
+        body = encoded(value, max_bytes)
+        if self._is_vague:
+            shape = shape_of(value)
+            if self.annotation is Any:
+                return body, "" if shape is None else msgspec.json.encode(shape).decode()
+        else:
+            shape = "SafeString" if shape_of(value if isinstance(value, str) else None) else None
+        try:
+            self.decode(body, "")
+        except BadBody as error:
+            raise WrongReply(f"its result does not fit the annotation {name_of(self.annotation)}: {error}") from error
+        return body, "" if shape is None else msgspec.json.encode(shape).decode()
+
+    def decode(self, body: bytes, shape: str) -> Any:
+        """Returns the value. Raises BadBody."""
+        try:
+            if shape:
+                value = restored(msgspec.json.decode(body), msgspec.json.decode(shape))
+                if self._is_vague or (isinstance(value, str) and self.annotation is str):
+                    return value
+            value = self._decode(body)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise BadBody(str(error)) from error
+        return SortedSet(value) if type(value) is set else value
+
+
+def encoded(value: Any, max_bytes: int) -> bytes:
+    """Returns a result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
+    try:
+        body = _encode(value)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise WrongReply(
+            f"it returned a {type(value).__qualname__}, which is not JSON ({error}): return ids, or text and numbers"
+        ) from error
+    if b"null" in body and has_nan(value):
+        raise WrongReply("it returned NaN or infinity, which JSON cannot carry")
+    if len(body) > max_bytes:
+        raise WrongReply(f"it returned {len(body)} bytes as JSON, and the queue's max_bytes is {max_bytes}")
+    return body
+
+
+def _to_json(value: Any) -> Any:
+    if is_pydantic(type(value)):
+        return msgspec.Raw(Codec(type(value)).encode("", value))
+    try:
+        return plain(value)
+    except TypeError:
+        raise TypeError(f"there is no JSON for {type(value).__qualname__}") from None
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_to_json).encode
+
+
+def _nested_model(kind: Any, data: Any) -> Any:
+    """Decodes a pydantic model that is a field of a dataclass or a struct."""
+    if not is_pydantic(kind):
+        raise ValueError(f"{name_of(kind)} cannot be read from JSON")
+    return Codec(kind).decode(msgspec.json.encode(data))
+
+
+def _mentions_pydantic(annotation: Any) -> bool:
+    return is_pydantic(annotation) or any(map(_mentions_pydantic, get_args(annotation)))
+
+
+def _pydantic_decoder(annotation: Any) -> Callable[[bytes], Any]:
+    pydantic = sys.modules["pydantic"]
+    try:
+        adapter = pydantic.TypeAdapter(annotation)
+    except pydantic.PydanticUserError as error:
+        raise DeclarationError(f"{name_of(annotation)} cannot be read from JSON: {error}") from error
+    has_names = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
+    names = {"by_alias": True, "by_name": True} if has_names else {}
+    return lambda body: adapter.validate_json(body, **names)
+
+
+ANY: Final = ValueType(Any)
+"""The type of parameters and results without an annotation."""
+
+
+def shape_of(value: Any) -> Any:
+    """Returns what ``restored`` needs to rebuild a value from its JSON, or None if JSON keeps it as it is. Tuples
+    become lists, and objects with fields become dicts."""
+    kind = type(value)
+    if kind in _PLAIN:
+        return None
+    if isinstance(value, dict):
+        keys = {str(number): _scalar(key) for number, key in enumerate(value) if not isinstance(key, str)}
+        inside = _shapes(iter(value.values()))
+        return {"keys": keys, "values": inside} if keys or inside else None
+    if isinstance(value, set | frozenset):
+        return {"set": _shapes(set.__iter__(value) if isinstance(value, set) else iter(value))}
+    if isinstance(value, list | tuple):
+        return {"list": inside} if (inside := _shapes(iter(value))) else None
+    if f"{kind.__module__}:{kind.__qualname__}" == _SAFE_STRING:
+        return "SafeString"
+    return None if isinstance(value, int | float) else _scalar(value)
+
+
+def _scalar(value: Any) -> str | None:
+    return next((name for name, kind in _SCALARS.items() if isinstance(value, kind)), None)
+
+
+def _shapes(values: Iterator[Any]) -> dict[str, Any]:
+    return {str(number): shape for number, value in enumerate(values) if (shape := shape_of(value)) is not None}
+
+
+def restored(data: Any, shape: Any) -> Any:
+    """Returns parsed JSON with the types that its shape records."""
+    match shape:
+        case "SafeString":
+            return resolve_name(_SAFE_STRING)(data)
+        case str(name):
+            return msgspec.convert(data, _SCALARS[name], strict=False)
+        case {"keys": keys, "values": values}:
+            return {
+                restored(key, keys.get(str(number))): restored(value, values.get(str(number)))
+                for number, (key, value) in enumerate(data.items())
+            }
+        case {"list": inside}:
+            return [restored(value, inside.get(str(number))) for number, value in enumerate(data)]
+        case {"set": inside}:
+            items = restored(data, {"list": inside})
+            try:
+                return SortedSet(tuple(item) if isinstance(item, list) else item for item in items)
+            except TypeError:  # they were objects with fields
+                return items
+    return data
+
+
+class TypedDictionary(dict[str, Any]):
+    """The result of a worker in another queue, if its annotation is a class with fields. It is the JSON object that
+    such a step has always returned, and also stands in for the instance: its attributes, its class and its
+    equality."""
+
+    def __init__(self, data: dict[str, Any], instance: Any) -> None:
+        super().__init__(data)
+        self._instance = instance
+
+    def __getattribute__(self, name: str) -> Any:
+        instance = dict.__getattribute__(self, "__dict__").get("_instance")
+        if instance is not None and (name == "__class__" or (name in self and hasattr(instance, name))):
+            return getattr(instance, name)  # even a field such as ``items``
+        return dict.__getattribute__(self, name)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._instance, name)
+
+    def __eq__(self, other: object) -> bool:
+        return dict.__eq__(self, other) is True or bool(self._instance == other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return TypedDictionary, (dict(dict.items(self)), self._instance)
+
+
+def with_attributes(data: Any, typed: Any) -> Any:
+    """Returns parsed JSON in which the objects also behave like their counterparts in ``typed``."""
+    if isinstance(data, dict) and not isinstance(typed, dict):
+        return TypedDictionary(data, typed)
+    if isinstance(data, list) and isinstance(typed, list | tuple):
+        return [with_attributes(*pair) for pair in zip(data, typed, strict=True)]
+    return data
