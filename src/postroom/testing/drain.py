@@ -18,7 +18,6 @@ from postroom.executor.executor import declaration_of
 from postroom.executor.failure import Undecodable
 from postroom.executor.protocol import Failed, QueueDeclaration
 from postroom.executor.runner import QueueRunner
-from postroom.extensions.flows.messages import TIMER_PREFIX
 from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
 from postroom.queues.assign import Assignment, WorkerKind
@@ -82,6 +81,8 @@ class Drain(InlineConsumer):
     def _hold_timers(self) -> None:
         if self._held is None:
             return
+        from postroom.extensions.flows.messages import TIMER_PREFIX  # a test without flows imports none of them
+
         for name in self.broker.queues():
             if name.endswith(SIGNALS_SUFFIX):
                 with self.broker.lock:
