@@ -1,19 +1,10 @@
 """A flow works whichever modules a process has imported, and costs other queues nothing."""
 
-import pytest
-
 from postroom import Queue, Run, assign_queue, cancel_event, event_status, flow, notify_flow, queue_json_publish
 from postroom.executor.executor import declare
 from postroom.executor.protocol import Start
 from postroom.runtime import runtime
 from postroom.testing.room import Room
-
-
-@pytest.fixture(autouse=True)
-def own_runtime():
-    previous = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(previous)
 
 
 def test_a_process_that_knows_only_the_queue_cancels_a_waiting_flow(postroom: Room) -> None:

@@ -5,7 +5,6 @@ import ntpath
 import posixpath
 import sys
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -32,7 +31,6 @@ from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate import dead
 from postroom.operate.purge import cancel, purge, purge_dead
-from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
@@ -42,12 +40,9 @@ returned: list[object] = []
 
 
 @pytest.fixture(autouse=True)
-def _own_queues() -> Iterator[None]:
-    snapshot = runtime.swap(runtime.current().copy())
+def _nothing_done() -> None:
     for each in (done, failing, returned):
         each.clear()
-    yield
-    runtime.swap(snapshot)
 
 
 @dataclass(frozen=True)
@@ -336,14 +331,21 @@ def test_changed_code_is_told(postroom: Room) -> None:
     assert done == ["pay 5"]
 
 
-def test_a_new_flow_may_have_the_id_of_one_that_was_deleted(postroom: Room) -> None:
-    @flow("shop")
-    def sell(run: Run, order: int) -> None:
-        run.each(note, ["pack", "send"])
+def test_a_new_flow_does_not_get_the_steps_of_a_deleted_one_with_its_id(postroom: Room) -> None:
+    mails = Queue("mails", str)
 
-    queue_json_publish("shop", 7, event_id="order-7")
-    assert postroom.drain().buried == 0
-    assert sorted(done) == ["pack", "send"]
+    @flow("shop")
+    def sell(run: Run, text: str) -> None:
+        returned.append(run.step(mails, text))
+
+    queue_json_publish("shop", "old", event_id="order-7")
+    postroom.drain()
+    assert purge(broker(), "shop") == 1
+    queue_json_publish("shop", "new", event_id="order-7")
+    postroom.drain()
+    assign_queue(mails)(note)
+    postroom.drain()
+    assert (done, returned) == (["new"], ["NEW"])
 
 
 def test_during_a_deploy_a_flow_waits_for_the_code_that_fits(postroom: Room) -> None:

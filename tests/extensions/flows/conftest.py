@@ -1,0 +1,18 @@
+import pytest
+
+from postroom.runtime import runtime
+from tests.extensions.flows.effects import broken, effects
+
+
+@pytest.fixture(autouse=True)
+def own_runtime():
+    """Lets each test declare its own queues."""
+    previous = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(previous)
+
+
+@pytest.fixture(autouse=True)
+def no_effects_yet():
+    effects.clear()
+    broken.clear()

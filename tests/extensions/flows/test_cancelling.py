@@ -1,0 +1,120 @@
+"""A cancelled flow compensates, and the cancellation reaches its steps, its children and its parent."""
+
+import pytest
+
+from postroom import (
+    EventCancelled,
+    Queue,
+    Retry,
+    StepFailed,
+    assign_queue,
+    cancel_event,
+    event_status,
+    flow,
+    list_flows,
+    notify_flow,
+    queue_json_publish,
+)
+from postroom.queues import registry
+from postroom.runtime.runtime import broker, current
+from tests.extensions.flows.effects import do, effects
+
+
+def cancel_later(queue, event_id):
+    """Publishes an event that cancels the flow after ten seconds of the drain's clock."""
+    assign_queue("cancel")(lambda _: effects.append(cancel_event(queue, event_id)))
+    queue_json_publish("cancel", None, delay=10)
+
+
+def not_yet():
+    raise Retry(after=3000)
+
+
+OPERATIONS = {
+    "sleep": lambda run: run.sleep(days=300),
+    "wait": lambda run: run.wait_for("paid", timeout=86400),
+    "queue": lambda run: run.step(registry.queue("unserved"), 7),
+    "retry": lambda run: run.step(not_yet),
+}
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_a_cancelled_flow_compensates_at_once(postroom, operation):
+    began = current().clock()
+    Queue("unserved", int)
+
+    @flow("shop")
+    def sell(run):
+        run.step(do, "charge")
+        try:
+            OPERATIONS[operation](run)
+        except EventCancelled:
+            run.step(lambda: do("refund" if current().clock() - began < 60 else "late refund"))
+            run.sleep(1)
+            run.step(do, "mailed")
+            raise
+        run.step(do, "ship")
+
+    event = queue_json_publish("shop", None)
+    cancel_later("shop", event)
+    postroom.drain()
+    assert effects == ["charge", True, "refund", "mailed"]
+    assert [each.id for each in list_flows("shop", "cancelled")] == [event]
+    assert cancel_event("shop", event) is False
+
+
+def test_a_notification_after_the_cancellation_does_not_end_the_wait(postroom):
+    @flow("shop")
+    async def sell(run):
+        try:
+            await run.wait_for("paid")
+        except EventCancelled:
+            return await run.step(do, "release")
+        return await run.step(do, "ship")
+
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    assert [cancel_event("shop", event) for _ in range(2)] == [True, False]
+    notify_flow("shop", event, "paid")
+    postroom.drain()
+    assert (effects, event_status("shop", event).state) == (["release"], "unknown")
+
+
+def test_a_cancellation_reaches_children_and_queued_steps(postroom):
+    children, mails = Queue("children", int), Queue("mails", str)
+
+    @flow(children)
+    def child(run, number):
+        try:
+            run.each(mails, ["a", "b"])
+        finally:
+            run.step(do, f"undo {number}")
+
+    flow("shop")(lambda run: run.each(children, [1, 2]))
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    assert cancel_event("shop", event) is True
+    postroom.drain()
+    assign_queue(mails)(do)
+    assert postroom.drain().dropped == 4
+    assert sorted(effects) == ["undo 1", "undo 2"]
+    assert list_flows("shop") == list_flows("children") == []
+
+
+@pytest.mark.parametrize("worker", ["a flow that waits", "none yet"])
+def test_cancelling_a_step_fails_it_in_the_waiting_parent(postroom, worker):
+    children = Queue("children", int)
+    if worker != "none yet":
+        flow(children)(lambda run, _: run.wait_for("never"))
+
+    @flow("shop")
+    def sell(run):
+        with pytest.raises(StepFailed, match="EventCancelled"):
+            run.step(children, 1)
+
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    (child,) = broker().peek("children", 1) or list_flows("children")
+    assert cancel_event(children, child.id) is True
+    postroom.drain()
+    assert event_status("shop", event).state == "done"

@@ -1,0 +1,155 @@
+"""Which checkpoint a call gets when the code changes while a flow waits."""
+
+import sys
+from dataclasses import field, make_dataclass
+from functools import partial
+from types import ModuleType
+
+import msgspec
+import pydantic
+import pytest
+
+from postroom import Queue, event_status, flow, notify_flow, queue_json_publish
+from tests.extensions.flows.effects import do, effects
+
+
+@pytest.fixture
+def deploy(postroom):
+    """Returns a function that runs a flow's old code until it waits, and then its new code. It returns the status."""
+
+    def deploy(old, new, between=lambda: None):
+        code = [old]
+
+        @flow(Queue("shop", int, max_attempts=1))
+        def sell(run, order):
+            code[0](run)
+            run.wait_for("go")
+
+        event = queue_json_publish("shop", 7)
+        postroom.drain()
+        code[0] = new
+        between()
+        notify_flow("shop", event, "go")
+        postroom.drain(raises=False)
+        return event_status("shop", event)
+
+    return deploy
+
+
+@pytest.fixture
+def module(monkeypatch):
+    """Returns a function that creates a module with a function ``send``."""
+
+    def module(name):
+        created = ModuleType(name)
+        exec(f"def send(order):\n    do('{name}')", vars(created))
+        created.do = do
+        monkeypatch.setitem(sys.modules, name, created)
+        return created
+
+    return module
+
+
+def charge(order):
+    do("charge")
+
+
+def check(order):
+    do("check")
+
+
+def test_a_function_of_the_same_name_in_another_module_is_another_step(deploy, module):
+    mail, sms = module("mail"), module("sms")
+    status = deploy(lambda run: run.step(mail.send, 7), lambda run: (run.step(sms.send, 7), run.step(mail.send, 7)))
+    assert (status.state, effects) == ("done", ["mail", "sms"])
+
+
+def test_a_function_that_has_left_its_module_is_the_same_step(deploy, module):
+    old, new = module("old"), module("new")
+    status = deploy(
+        lambda run: run.step(old.send, 7), lambda run: run.step(new.send, 7), lambda: delattr(old, "send")
+    )
+    assert (status.state, effects) == ("done", ["old"])
+
+
+def test_a_partial_is_identified_by_its_function(deploy):
+    status = deploy(
+        lambda run: run.step(partial(charge, 7)),
+        lambda run: (run.step(partial(check, 7)), run.step(partial(charge, 7))),
+    )
+    assert (status.state, effects) == ("done", ["charge", "check"])
+
+
+def with_lambdas(run, checks):
+    if checks:
+        run.step(lambda: check(7))
+    run.step(lambda: charge(7))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (partial(with_lambdas, checks=False), partial(with_lambdas, checks=True)),
+        (lambda run: run.step(partial(charge, 7)), lambda run: [run.step(partial(charge, n)) for n in (8, 7)]),
+        (lambda run: run.step(charge, {1: 2}), lambda run: run.step(charge, {1: 3})),
+    ],
+    ids=["a lambda before a lambda", "other arguments in a partial", "other arguments with integer keys"],
+)
+def test_an_ambiguous_change_is_refused(deploy, old, new):
+    status = deploy(old, new)
+    assert "FlowChanged" in status.error
+    assert effects == ["charge"]
+
+
+def test_a_named_step_may_get_another_function(deploy):
+    status = deploy(lambda run: run.step(charge, 7), lambda run: run.options(name="charge").step(check, 7))
+    assert (status.state, effects) == ("done", ["charge"])
+
+
+def test_finished_calls_may_change_places(deploy):
+    status = deploy(
+        lambda run: [run.step(do, each) for each in "ab"], lambda run: [run.step(do, each) for each in "ba"]
+    )
+    assert (status.state, effects) == ("done", ["a", "b"])
+
+
+@pytest.mark.parametrize(
+    "define",
+    [
+        lambda more: make_dataclass("Order", ["id", *(("tags", list, field(default_factory=list)) for _ in more)]),
+        lambda more: msgspec.defstruct("Order", ["id", *(("coupon", str, "") for _ in more)]),
+        lambda more: pydantic.create_model("Order", id=(int, ...), **dict.fromkeys(more, (str, ""))),
+    ],
+    ids=["dataclass", "struct", "pydantic"],
+)
+@pytest.mark.parametrize(("order", "state"), [(7, "done"), (8, "dead")])
+def test_an_argument_may_gain_a_field_but_not_change(deploy, define, order, state):
+    old, new = define([])(id=7), define(["coupon"])(id=order)
+    status = deploy(lambda run: run.step(charge, [old]), lambda run: run.step(charge, [new]))
+    assert (status.state, effects) == (state, ["charge"])
+
+
+def test_a_patch_applies_only_to_flows_that_have_not_passed_it(postroom):
+    deployed = []
+
+    @flow("shop")
+    def sell(run, name):
+        run.wait_for("first")
+        if deployed and run.patched("sms"):
+            run.step(do, f"sms {name}")
+        run.wait_for("second")
+        if deployed and run.patched("sms"):
+            run.step(do, f"second sms {name}")
+
+    for name in ("early", "late"):
+        queue_json_publish("shop", name, event_id=name)
+    notify_flow("shop", "early", "first")
+    postroom.drain()
+    deployed.append(True)
+    notify_flow("shop", "late", "first")
+    postroom.drain()
+    for name in ("early", "late"):
+        notify_flow("shop", name, "second")
+    postroom.drain()
+    assert effects == ["sms late", "second sms late"]
+    assert [event_status("shop", name).state for name in ("early", "late")] == ["done", "done"]

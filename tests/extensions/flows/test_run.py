@@ -1,0 +1,303 @@
+"""The methods of ``Run`` and ``AsyncRun``: waits, options, restarts and failures."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+
+from postroom import (
+    AsyncRun,
+    Drop,
+    Queue,
+    RetryRule,
+    StepFailed,
+    assign_queue,
+    current_event,
+    event_status,
+    flow,
+    idempotency_key,
+    list_flows,
+    notify_flow,
+    queue_json_publish,
+    rewind_flow,
+)
+from postroom.errors import DeclarationError
+from postroom.extensions.results.results import results
+from postroom.runtime.runtime import broker, current
+from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
+
+
+def test_the_first_of_several_notifications_ends_a_wait(postroom):
+    flow("shop")(lambda run: [run.wait_for_any("paid", "cancelled", timeout=60) for _ in range(2)])
+    event = queue_json_publish("shop", None)
+    postroom.drain(timeouts=False)
+    assert event_status("shop", event).state == "waiting"
+    for name in ("other", "cancelled", "paid"):
+        notify_flow("shop", event, name, name[0])
+    postroom.drain()
+    assert event_status("shop", event).result == [["cancelled", "c"], ["paid", "p"]]
+    assert broker().figures("shop.signals").delayed == 0
+
+
+def test_a_timeout_that_a_drain_has_held_back_comes_in_the_next(postroom):
+    @flow("shop")
+    def sell(run):
+        with pytest.raises(TimeoutError):
+            run.wait_for("paid", timeout=60)
+
+    event = queue_json_publish("shop", None)
+    for timeouts, state in ((False, "waiting"), (False, "waiting"), (True, "done")):
+        postroom.drain(timeouts=timeouts)
+        assert event_status("shop", event).state == state
+
+
+def test_a_notification_with_a_known_id_is_ignored_even_after_a_restart(postroom):
+    @flow("shop")
+    def sell(run):
+        run.step(do, run.wait_for("paid"))
+        run.restart()
+
+    event = queue_json_publish("shop", None)
+    for payment in "aabab":
+        notify_flow("shop", event, "paid", payment, event_id=payment)
+        postroom.drain()
+    assert effects == ["a", "b"]
+
+
+@pytest.mark.parametrize("days", [3, -3])
+def test_a_flow_sleeps_and_waits_until_a_date(postroom, days):
+    due = datetime.now(UTC) + timedelta(days=days)
+
+    @flow("shop")
+    def sell(run):
+        run.sleep(due - datetime.fromtimestamp(current().clock(), UTC))
+        run.sleep(due + timedelta(days=1))
+        with pytest.raises(TimeoutError):
+            run.wait_for("paid", timeout=due + timedelta(days=2))
+        return round((current().clock() - due.timestamp()) / 86400)
+
+    assert result_of(postroom, "shop") == (2 if days > 0 else 3)
+
+
+def test_a_flow_that_has_begun_does_not_expire(postroom):
+    failures = [ConnectionError()]
+
+    def ship():
+        if failures:
+            raise failures.pop()
+
+    @flow(Queue("shop", int, backoff=600))
+    def sell(run, order):
+        run.step(ship)
+        run.sleep(days=1)
+
+    begun, late = (queue_json_publish("shop", 7, expires=10, delay=delay) for delay in (0, 20))
+    postroom.drain(raises=False)
+    assert [event_status("shop", each).state for each in (begun, late)] == ["done", "unknown"]
+
+
+def flaky(_=None):
+    effects.append((current_event().attempt, idempotency_key()))
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("parallel", [False, True])
+def test_a_step_has_its_own_attempts_and_one_key_for_all(postroom, parallel):
+    @flow(Queue("shop", int, max_attempts=2))
+    def sell(run, order):
+        for its in (run.options(max_attempts=3), run):
+            with pytest.raises(StepFailed):
+                its.each(flaky, [0]) if parallel else its.step(flaky)
+
+    for order in (1, 2):
+        queue_json_publish("shop", order)
+        assert postroom.drain(raises=False).buried == 0
+    attempts, keys = zip(*effects, strict=True)
+    assert attempts == (1, 2, 3, 1, 2) * 2
+    assert [keys.count(key) for key in dict.fromkeys(keys)] == [3, 2, 3, 2]
+    with pytest.raises(LookupError, match="inside the step"):
+        idempotency_key()
+
+
+def test_a_key_survives_a_requeue_but_not_a_rewind(postroom):
+    @flow(Queue("shop", int, max_attempts=1))
+    def sell(run, order):
+        run.step(do, "reserve")
+        run.step(flaky)
+
+    event = queue_json_publish("shop", 7)
+    for repair in (lambda: None, partial(requeue, "shop"), partial(rewind_flow, "shop", event, "do")):
+        repair()
+        postroom.drain(raises=False)
+    reserve, first, requeued, again, rewound = effects
+    assert (reserve, again) == ("reserve", "reserve")
+    assert first == requeued != rewound
+
+
+def test_a_loop_with_restart_keeps_few_rows_and_loses_no_notification(postroom):
+    @flow("chat")
+    def chat(run, total: int):
+        if (number := run.wait_for("message")) is None:
+            return total
+        run.step(do, number)
+        return run.restart(total + number)
+
+    event = queue_json_publish("chat", 0)
+    for number in range(300):
+        notify_flow("chat", event, "message", number)
+        if number % 7 == 0:
+            postroom.drain()
+    postroom.drain()
+    assert len(results("chat").steps_of(event)) <= 101
+    notify_flow("chat", event, "message")
+    postroom.drain()
+    assert (event_status("chat", event).result, effects) == (sum(range(300)), [*range(300)])
+    assert postroom.published("chat") == [0]
+
+
+def test_a_failure_that_was_compensated_survives_a_requeue(postroom):
+    @flow("shop")
+    def sell(run):
+        try:
+            run.step(do, "ship")
+        except StepFailed:
+            run.step(do, "refund")
+            raise
+
+    broken.add("ship")
+    event = queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    broken.clear()
+    requeue("shop")
+    postroom.drain(raises=False)
+    assert (event_status("shop", event).state, effects) == ("dead", ["refund"])
+
+
+@pytest.mark.parametrize("order", [("shop", "payments"), ("payments", "shop")])
+def test_a_child_goes_on_from_its_failed_step_whichever_is_requeued_first(postroom, order):
+    payments = Queue("payments", int)
+    flow(payments)(lambda run, _: [run.step(do, "charge"), run.step(do, "ship")])
+    flow("shop")(lambda run: run.step(payments, 7))
+    broken.add("ship")
+    event = queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    broken.clear()
+    for queue in order:
+        requeue(queue)
+        postroom.drain()
+    assert (event_status("shop", event).result, effects) == (["charge", "ship"], ["charge", "ship"])
+
+
+def test_the_dead_letter_of_a_step_that_has_run_since_has_no_effect(postroom):
+    mails = Queue("mails", str)
+    assign_queue(mails)(do)
+    flow("shop")(lambda run: run.step(mails, "mail"))
+    broken.add("mail")
+    queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    broken.clear()
+    for queue in ("shop", "mails"):
+        requeue(queue)
+        postroom.drain()
+    assert effects == ["mail"]
+
+
+@pytest.mark.parametrize("error", [Drop("gone"), LookupError()])
+def test_a_dropped_flow_has_ended(postroom, error):
+    def send():
+        raise error
+
+    flow("shop", retry_rules={LookupError: RetryRule(drop=True)})(lambda run: [run.sleep(1), run.step(send)])
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    assert list_flows("shop") == []
+    assert results("shop").steps_of(event) == []
+
+
+def test_run_inside_a_step_is_refused_even_if_the_step_catches_that(postroom):
+    @flow("shop")
+    def sell(run):
+        def remind():
+            try:
+                run.step(do, "inner")
+            except BaseException:  # noqa: BLE001
+                effects.append("caught")
+
+        run.step(remind)
+        run.step(do, "after")
+
+    queue_json_publish("shop", None)
+    with pytest.raises(DeclarationError, match="has used `run` inside a step"):
+        postroom.drain()
+    assert effects == ["caught"]
+
+
+def own_headers(_):
+    return current_event().headers
+
+
+def test_steps_inherit_headers_and_urgency(postroom):
+    mails = Queue("mails", str)
+    flow("shop")(lambda run: [run.sleep(1), *run.each(own_headers, [0]), run.step(mails, "urgent")][1])
+    queue_json_publish(mails, "ordinary")
+    event = queue_json_publish("shop", None, headers={"tenant": "ada"}, urgent=True)
+    postroom.drain()
+    assign_queue(mails)(do)
+    postroom.drain()
+    assert (event_status("shop", event).result, effects) == ({"tenant": "ada"}, ["urgent", "ordinary"])
+
+
+# Async flows
+
+
+async def fetch(url: str) -> str:
+    await asyncio.sleep(0)
+    return do(url).upper()
+
+
+def test_an_async_flow_has_async_and_plain_steps(postroom):
+    @flow("agent")
+    async def agent(run: AsyncRun, turn: int):
+        seen = [await run.step(fetch, "a"), await run.step(do, "b"), await run.step(lambda: fetch("c"))]
+        seen += await run.each(fetch, ["d"]) + await run.all(partial(do, "e"))
+        await run.sleep(days=1)
+        seen.append(await run.wait_for("go"))
+        if turn == 0 and run.patched("again"):
+            await run.restart(1)
+        return seen
+
+    event = queue_json_publish("agent", 0)
+    for turn in range(2):
+        notify_flow("agent", event, "go", turn)
+        postroom.drain()
+    assert (event_status("agent", event).result, effects) == (["A", "b", "C", "D", "e", 1], [*"abcde" * 2])
+
+
+async def hang(_=None):
+    await asyncio.Event().wait()
+
+
+def test_an_async_step_that_is_over_its_time_limit_fails(postroom):
+    @flow("agent")
+    async def agent(run):
+        its = run.options(timeout=0.01, max_attempts=2)
+        with pytest.raises(StepFailed, match="TimeLimitReached"):
+            await its.step(hang)
+        with pytest.raises(StepFailed, match="TimeLimitReached"):
+            await its.each(hang, [0])
+
+    event = queue_json_publish("agent", None)
+    assert postroom.drain(raises=False).failed == 2
+    assert event_status("agent", event).state == "done"
+
+
+def test_gather_is_refused_before_any_step_runs(postroom):
+    @flow("agent")
+    async def agent(run):
+        await asyncio.gather(run.step(fetch, "a"), run.step(fetch, "b"))
+
+    queue_json_publish("agent", None)
+    with pytest.raises(DeclarationError, match=r"await run\.all or run\.each"):
+        postroom.drain()
+    assert effects == []

@@ -1,0 +1,169 @@
+"""What a step returns is the same in the first run and in every replay."""
+
+import copy
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from uuid import UUID
+
+import pydantic
+import pytest
+from django.utils.safestring import SafeString, mark_safe
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from postroom import Queue, StepFailed, event_status, flow, queue_json_publish
+from postroom.extensions.flows.values import ANY
+from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
+
+
+class Item(pydantic.BaseModel):
+    number: int
+
+
+class Gift(pydantic.BaseModel):
+    card: str = pydantic.Field(alias="cardText")
+
+
+@dataclass
+class Receipt:
+    total: int
+    items: list[Item]
+
+
+def items(_) -> list[Item]:
+    return [Item(number=1)]
+
+
+def maybe(_) -> Item | None:
+    return Item(number=1)
+
+
+def either(_) -> list[Item | Gift]:
+    return [Item(number=1), Gift(cardText="hello")]
+
+
+def receipt(_) -> Receipt:
+    return Receipt(5, [Item(number=1)])
+
+
+def rendered(_) -> str:
+    return mark_safe("<p>Hello</p>")
+
+
+def safe(_) -> SafeString:
+    return mark_safe("<p>Hello</p>")
+
+
+def amounts(_) -> dict[int, Decimal]:
+    return {17: Decimal("2.50")}
+
+
+def without_annotation(_):
+    return {1: datetime(2026, 1, 2, tzinfo=UTC), "ids": {UUID(int=1)}, "more": [date(2026, 1, 2), timedelta(1)]}
+
+
+@pytest.mark.parametrize("parallel", [False, True])
+@pytest.mark.parametrize("step", [items, maybe, either, receipt, rendered, safe, amounts, without_annotation])
+def test_a_result_keeps_its_value_and_type(postroom, step, parallel):
+    seen = []
+
+    @flow("shop")
+    def sell(run):
+        seen.append(run.each(step, [0])[0] if parallel else run.step(step, 0))
+        run.sleep(60)
+
+    result_of(postroom, "shop")
+    assert seen == [step(0)] * 2
+    assert {type(each) for each in seen} == {type(step(0))}
+
+
+scalars = st.one_of(
+    st.integers(-(2**63), 2**63 - 1),
+    st.text(),
+    st.uuids(),
+    st.dates(),
+    st.datetimes(timezones=st.just(UTC)),
+    st.decimals(allow_nan=False, allow_infinity=False),
+)
+values = st.recursive(
+    st.one_of(st.none(), st.booleans(), st.binary(), st.timedeltas(), scalars, st.sets(st.integers() | st.uuids())),
+    lambda inside: st.lists(inside) | st.dictionaries(st.integers(), inside) | st.dictionaries(st.text(), inside),
+    max_leaves=10,
+)
+
+
+@settings(derandomize=True, database=None, deadline=None, max_examples=200)
+@given(values)
+def test_any_ordinary_value_survives_without_an_annotation(value):
+    assert ANY.decode(*ANY.encode(value, 1 << 20)) == value
+
+
+def describe(order: dict[int, Item], extra) -> str:
+    return repr((order, extra))
+
+
+def test_the_arguments_of_a_parallel_step_keep_their_types(postroom):
+    arguments = {7: Item(number=1)}, {1: date(2026, 1, 2)}
+    flow("shop")(lambda run: run.all(partial(describe, *arguments)))
+    assert result_of(postroom, "shop") == [repr(arguments)]
+
+
+def letters() -> set[str]:
+    return set("qwertz")
+
+
+def test_a_set_has_the_same_order_in_every_process(postroom):
+    @flow("shop")
+    def sell(run):
+        return [*run.step(letters), *run.each(do, letters())]
+
+    assert result_of(postroom, "shop") == sorted("qwertz") * 2
+
+
+@dataclass
+class Parcel:
+    number: int
+    items: list[str]
+
+
+def test_the_dataclass_of_a_child_is_also_a_dict(postroom):
+    parcels, seen = Queue("parcels", int), []
+
+    @flow(parcels)
+    def pack(run, number) -> Parcel:
+        return Parcel(number, ["book"])
+
+    flow("shop")(lambda run: seen.append(run.step(parcels, 7)))
+    result_of(postroom, "shop")
+    for parcel in (seen[0], copy.deepcopy(seen[0])):
+        assert (parcel.number, parcel["number"], parcel.items) == (7, 7, ["book"])
+        assert parcel == Parcel(7, ["book"])
+        assert parcel == {"number": 7, "items": ["book"]}
+        assert isinstance(parcel, Parcel)
+        assert isinstance(parcel, dict)
+
+
+def tracking_number(_) -> str:
+    effects.append("asked")
+    return None if broken else "parcel-7"
+
+
+@pytest.mark.parametrize("parallel", [False, True])
+def test_a_result_that_does_not_fit_is_not_stored(postroom, parallel):
+    @flow("shop")
+    def sell(run):
+        return run.each(tracking_number, [0])[0] if parallel else run.step(tracking_number, 0)
+
+    broken.add("carrier")
+    event = queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    error = event_status("shop", event).error
+    assert "'tracking_number'" in error
+    assert "does not fit the annotation str" in error
+    assert (StepFailed.__name__ in error) == parallel
+    broken.clear()
+    requeue("shop")
+    postroom.drain()
+    assert (event_status("shop", event).result, effects) == ("parcel-7", ["asked", "asked"])
