@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from postroom import (
+    AsyncRun,
     Bury,
     Queue,
     Run,
@@ -695,3 +696,16 @@ def test_a_flow_whose_event_is_gone_is_taken_over(postroom: Room, monkeypatch: p
     monkeypatch.setattr("postroom.extensions.flows.journal.STALL_TIMEOUT", 0.0)
     postroom.drain()
     assert done == ["pay"]
+
+
+def test_an_async_flow_catches_the_timeout_of_its_wait(postroom: Room) -> None:
+    @flow("patient")
+    async def patient(run: AsyncRun) -> str:
+        try:
+            return await run.wait_for("paid", timeout=60)
+        except TimeoutError:
+            return "unpaid"
+
+    event = queue_json_publish("patient", None)
+    postroom.drain()
+    assert event_status("patient", event).result == "unpaid"

@@ -51,9 +51,24 @@ async def call_in_thread(act: Callable[[], T]) -> T:
     """Calls a function that blocks, on a thread where it may use the application's database."""
     import asyncio
 
-    if (database := current().database) is not None:
-        return await database.call_in_thread(act)
-    return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, act)
+    timeouts: list[TimeoutError] = []
+
+    def call() -> T:
+        try:
+            return act()
+        except TimeoutError as error:
+            timeouts.append(error)
+            raise
+
+    try:
+        if (database := current().database) is not None:
+            return await database.call_in_thread(call)
+        return await asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), copy_context().run, call)
+    except TimeoutError:
+        if not timeouts:
+            raise
+    # asyncio has replaced the exception by a copy, which has no traceback and which ``Execution`` does not recognise.
+    raise timeouts[0]
 
 
 @cache
