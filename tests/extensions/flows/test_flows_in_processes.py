@@ -1,0 +1,102 @@
+"""Flows in real consumers: stops, kills, time limits, and notifications that are held up."""
+
+import importlib
+import sys
+from contextlib import closing
+
+import pytest
+
+from postroom import Progress, cancel_event, event_status, list_flows, notify_flow, queue_json_publish
+from postroom.relay.sources import sources
+from postroom.runtime.runtime import override
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+APP = "tests.apps.flows"
+
+
+@pytest.fixture
+def stage(tmp_path, monkeypatch):
+    """Returns a stage whose broker, outbox and application are this process's own too."""
+    url = f"sqlite:///{tmp_path}/postroom.db"
+    monkeypatch.setenv("STAGE_FOLDER", str(tmp_path))
+    override(broker=url, app=APP)
+    sys.modules.pop(APP, None)
+    importlib.import_module(APP)
+    with closing(sources()[0].open()) as database:
+        database.create_tables()
+    its = Stage(tmp_path, url)
+    yield its
+    its.end()
+
+
+def result(stage, queue, event):
+    stage.until(lambda: event_status(queue, event).state == "done")
+    return event_status(queue, event).result
+
+
+@pytest.mark.parametrize("queue", ["mails", "async_mails"])
+def test_a_stop_leaves_a_flow_between_two_steps(stage, queue):
+    event = queue_json_publish(queue, None)
+    consumer = stage.consumer("--queue", queue, app=APP)
+    stage.until(lambda: stage.ns("begin"))
+    consumer.terminate()
+    assert consumer.wait(PATIENCE) == 0
+    assert stage.ns("begin") == ["first"]
+    stage.consumer("--queue", queue, app=APP)
+    result(stage, queue, event)
+    assert stage.ns("begin") == ["first", "second"]
+
+
+def test_the_name_of_a_step_does_not_replace_the_progress_of_its_flow(stage):
+    event = queue_json_publish("mails", None)
+    stage.consumer("--queue", "mails", app=APP)
+    stage.until(lambda: stage.ns("begin") and event_status("mails", event).progress == Progress(1, 2, "sending"))
+
+
+def test_attempts_and_crashes_are_counted_for_each_step(stage):
+    event = queue_json_publish("killed", None)
+    stage.consumer("--queue", "killed", app=APP)
+    assert result(stage, "killed", event) == 1
+
+
+def test_a_step_may_have_its_own_time_limit(stage):
+    event = queue_json_publish("limited", None)
+    stage.consumer("--queue", "limited", app=APP)
+    assert result(stage, "limited", event) == "TimeLimitReached"
+    assert stage.ns("begin") == ["slow"]
+
+
+def test_a_slow_parallel_step_holds_up_no_notification(stage):
+    queue_json_publish("orders", None)
+    stage.consumer("--queue", "orders", app=APP)
+    stage.until(lambda: stage.ns("begin"))
+    event = queue_json_publish("orders", 3600)
+    notify_flow("orders", event, "paid", 20)
+    assert result(stage, "orders", event) == 20
+
+
+def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
+    with closing(sys.modules[APP].connect()) as connection, connection:
+        notify_flow("orders", "paid", "paid", 20, connection=connection)
+    for event in ("paid", "unpaid"):
+        queue_json_publish("orders", 0.2, event_id=event)
+    stage.consumer("--queue", "orders", app=APP)
+
+    def timers_were_postponed():
+        flows = list_flows("orders", "waiting")
+        return len(flows) == 2 and all(each.age > 1 for each in flows)
+
+    stage.until(timers_were_postponed)
+    stage.fork("-m", "postroom", "relay", "--app", APP)
+    assert [result(stage, "orders", event) for event in ("paid", "unpaid")] == [20, "too late"]
+
+
+def test_a_running_flow_is_interrupted_and_compensates(stage):
+    event = queue_json_publish("trips", None)
+    stage.consumer("--queue", "trips", app=APP)
+    stage.until(lambda: stage.ns("begin"))
+    assert cancel_event("trips", event) is False
+    assert cancel_event("trips", event, running=True) is True
+    stage.until(lambda: list_flows("trips", "cancelled"))
+    assert (stage.ns("begin"), stage.ns("end"), stage.ns("undone")) == (["never"], [], ["trip"])

@@ -1,0 +1,64 @@
+"""The invariants of the state machine, for any order of inputs."""
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from postroom.extensions.flows.machine import (
+    Action,
+    Buried,
+    Cancel,
+    Delivered,
+    Dropped,
+    Restarts,
+    Returns,
+    Suspends,
+    holds,
+    token_of,
+    transition,
+    wake_up_token,
+)
+from postroom.extensions.flows.record import Suspension, stored_in
+from postroom.extensions.results.results import Row
+from postroom.extensions.results.states import ENDED, FlowState
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+START = Message("order-7", b"7", {}, 5.0)
+SUSPENSIONS = [Suspension("sleep", until=9.0), Suspension("pack", 3), Suspension("wait_for paid", 0, {"paid": 0})]
+
+
+@settings(derandomize=True, database=None, deadline=None, max_examples=300)
+@given(st.data())
+def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):
+    stored, events, leases = None, [START], ["none"]
+    for number in range(30):
+        event, lease = data.draw(st.sampled_from(events[::-1])), data.draw(st.sampled_from(leases[::-1]))
+        inputs = [
+            Delivered("shop", event, f"lease-{number}"),
+            *(Suspends(lease, each) for each in SUSPENSIONS),
+            Restarts(lease, START, {}),
+            Buried(event, "it failed"),
+            Cancel(f"request-{number}", lease),
+            Returns(lease, b"1"),
+            Dropped(event),
+        ]
+        before, arrived = stored, data.draw(st.sampled_from(inputs))
+        stored, action = transition(before, arrived)
+        if before is not None and before.state in ENDED:
+            assert stored == before
+        if isinstance(arrived, Suspends | Restarts | Returns) and not (before and holds(before, lease)):
+            assert (stored, action) == (before, Action.POSTPONE)
+        if stored is None:
+            assert before is None
+            continue
+        assert stored_in(Row("", 0, stored.state, stored.runner, stored.body(), 0.0)) == stored
+        if before is not None and before.record.cancellation:
+            assert stored.record.cancellation == before.record.cancellation or stored.state is FlowState.CANCELLED
+        if action is Action.RUN:
+            assert before is None or before.state is not FlowState.RUNNING or before.runner == token_of(event)
+            leases.append(stored.record.lease)
+        if action is Action.ARM:
+            wake_up = Message(START.id, START.body, {h.RUNNER: wake_up_token(stored.record, str(number))}, 5.0)
+            assert transition(stored, Delivered("shop", wake_up, "probe"))[1] is Action.RUN
+            assert transition(None, Delivered("shop", wake_up, "probe")) == (None, Action.IGNORE)
+            events.append(wake_up)
