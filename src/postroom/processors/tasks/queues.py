@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from django.core.exceptions import SuspiciousOperation
 
 from postroom import Queue
-from postroom.django.schedules import payload_checks
 from postroom.errors import WrongPayload
 
 from .api import task_backends
@@ -37,7 +36,7 @@ def _declare() -> dict[str, TaskQueue]:
     return declared
 
 
-def _check(call: TaskCall) -> None:
+def check_payload(call: TaskCall) -> None:
     """For schedules, which people write by hand."""
     try:
         task = task_at(call.task)
@@ -51,4 +50,3 @@ def _check(call: TaskCall) -> None:
 
 task_queues = _declare()
 """By the name of the queue."""
-payload_checks.update(dict.fromkeys(task_queues, _check))
