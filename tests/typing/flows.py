@@ -23,6 +23,7 @@ def sell(run: Run, order: int) -> int:
 @flow("agents")
 async def agent(run: AsyncRun, url: str) -> int:
     page: bytes = await run.step(fetch, url)
-    pages: list[bytes] = await run.each(fetch, [url])
+    pages = await run.each(fetch, [url])
+    pages[0].decode()
     await run.step(fetch, 7)  # refused
     return len(page) + len(pages) + await run.options(name="price").step(price, 7)

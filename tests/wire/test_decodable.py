@@ -120,8 +120,7 @@ class Frozen:
         ),
         (WithNumber, b'{"number": 1}', "WithNumber.number is a Number"),
         (WithShape, b'{"shape": 1}', "WithShape.shape is a Shape"),
-        (list[Model], b'[{"number": 1}]', "the payload[…] is a Model"),
-        (Model | None, b'{"number": 1}', "the payload is a Model"),
+        (list[Arbitrary], b'[{"plain": 1}]', "Arbitrary holds what no JSON becomes"),
         (dict[str, Plain], b'{"a": 1}', "the payload[…] is a Plain"),
         (dict[tuple[int, int], int], b'{"a": 1}', "the payload has keys that are not text or numbers"),
         (dict[bool, int], b'{"true": 1}', "the payload has keys"),
@@ -142,6 +141,8 @@ def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
     ("kind", "body"),
     [
         (Any, b"[1]"),
+        (list[Model], b'[{"number": 1}]'),
+        (Model | None, b'{"number": 1}'),
         (None, b"null"),
         (Tree, b'{"trees": [{"trees": []}]}'),
         (Generally, b'{"it": {"a": 1}}'),

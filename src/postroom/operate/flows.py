@@ -10,7 +10,7 @@ from postroom.brokers.base import Broker, SweepAction
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import Action, Rewind, template
-from postroom.extensions.flows.record import NOTIFIED, stored_in
+from postroom.extensions.flows.record import NOTIFIED, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results, Row, results_of
@@ -77,7 +77,7 @@ def list_flows(queue: Queue[Any] | str, state: StateName | None = None, limit: i
 def rewind_flow(queue: Queue[Any] | str, flow_id: str, step: str) -> None:
     """Runs a dead, waiting or sleeping flow again from ``step``, whose name is as ``postroom flows`` shows it. That
     step and all later ones lose their checkpoints and get new idempotency keys, so their effects happen again.
-    Notifications are kept.
+    A wait among them waits for a new notification.
 
     Raises PostroomError if the flow is running, has ended or has no such step, and on a running event loop."""
     refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
@@ -91,7 +91,8 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str) -> None:
     if stored is None or STATES[stored.state] not in ("dead", "waiting", "sleeping"):
         state = "unknown" if stored is None else STATES[stored.state]
         raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
-    times = {row.step: row.at for row in store.results.steps_of(flow_id) if not row.item and row.step[0] != ONCE}
+    rows = [row for row in store.results.steps_of(flow_id) if not row.item and row.step[0] != ONCE]
+    times = {row.step: row.at for row in rows}
     if step not in times:
         raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")
     # An earlier version has stored the event only while the flow waited.
@@ -100,7 +101,8 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str) -> None:
     if event is None:
         raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
     steps = [name for name, at in times.items() if at >= times[step]]
-    after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, new_id(), queue, event))
+    taken = [(each.name, each.item) for row in rows if row.at >= times[step] and (each := taken_in(row))]
+    after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
     if after is None or action is not Action.ARM:
         raise PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
     if stored.record.suspension.items:

@@ -3,8 +3,9 @@
 import datetime
 import math
 import sys
-from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar, cast
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final, Generic, TypeVar, cast, get_args
 
 import msgspec
 
@@ -13,7 +14,7 @@ from postroom.errors import DeclarationError, WrongPayload
 P = TypeVar("P")
 
 PYDANTIC_INSIDE: Final = (
-    ": a pydantic model can only be the payload itself, or be in another one, such as a RootModel"
+    ": a pydantic model can be the payload, an item of it as in list[Model], or a field of another model"
 )
 
 
@@ -21,7 +22,7 @@ MAX_ERROR_DEPTH: Final = 20
 """How many levels of a payload are searched for the cause of an error. A payload may contain itself."""
 
 
-def plain(value: Any) -> Any:
+def _plain(value: Any) -> Any:
     """Converts an instance of a subclass, such as Django's SafeString or numpy's float64, to a type that msgspec
     accepts."""
     if isinstance(value, str):
@@ -35,11 +36,17 @@ def plain(value: Any) -> Any:
     raise _NotJson
 
 
+def with_models(value: Any) -> Any:
+    """Converts like ``_plain``, and also converts a pydantic model."""
+    return msgspec.Raw(Codec(type(value))._dump(value)) if is_pydantic(type(value)) else _plain(value)
+
+
 class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
-_encode = msgspec.json.Encoder(enc_hook=plain).encode
+_encode = msgspec.json.Encoder(enc_hook=_plain).encode
+_encode_with_models = msgspec.json.Encoder(enc_hook=with_models).encode
 
 
 class BadBody(Exception):
@@ -50,22 +57,27 @@ class Codec(Generic[P]):
     """Encodes and decodes the payloads of one type.
 
     ``type`` may be ``dict``, a TypedDict, a dataclass, a ``msgspec.Struct``, any other type msgspec knows
-    (https://jcristharif.com/msgspec/supported-types.html), a pydantic model, or ``Any``.
+    (https://jcristharif.com/msgspec/supported-types.html), a pydantic model, a list, dict or union of models, or
+    ``Any``.
     Raises DeclarationError when it is none of these.
     """
 
     def __init__(self, type: Any) -> None:
         self.type = type
         self._pydantic = is_pydantic(type)
-        if self._pydantic:
+        self._contains_models = not self._pydantic and mentions_pydantic(type)
+        if self._pydantic or self._contains_models:
             # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
             version = tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))
             self._names = {"by_alias": True, "by_name": True} if version >= (2, 11) else {}
-            return
+        self._decode: Callable[[bytes], Any]
         try:
-            self._decode = msgspec.json.Decoder(type).decode
-            _refuse_unknown(type)
-        except (TypeError, NotImplementedError) as error:
+            if self._contains_models:
+                self._decode = partial(sys.modules["pydantic"].TypeAdapter(type).validate_json, **self._names)
+            elif not self._pydantic:
+                self._decode = msgspec.json.Decoder(type).decode
+                _refuse_unknown(type)
+        except (TypeError, RuntimeError) as error:
             raise DeclarationError(f"{name_of(type)} cannot be a payload type: {error}") from error
         except NameError as error:
             raise DeclarationError(
@@ -80,7 +92,7 @@ class Codec(Generic[P]):
             if self._pydantic and isinstance(payload, self.type):
                 body = self._dump(payload)
             else:
-                body = _encode(payload)
+                body = _encode_with_models(payload) if self._contains_models else _encode(payload)
                 self.decode(body)
         except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
             says_where = isinstance(error, BadBody | RecursionError) or is_pydantic(type(payload))
@@ -107,6 +119,8 @@ class Codec(Generic[P]):
         try:
             if self._pydantic:
                 return cast(P, self.type.model_validate(data, **self._names))
+            if self._contains_models:
+                return self.decode(_encode_with_models(data))
             return cast(P, msgspec.convert(data, self.type))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
             raise BadBody(str(error)) from error
@@ -182,6 +196,11 @@ def is_pydantic(type: Any) -> bool:
     # If pydantic is not imported, the type cannot be one of its models.
     pydantic = sys.modules.get("pydantic")
     return pydantic is not None and isinstance(type, pydantic.BaseModel.__class__)
+
+
+def mentions_pydantic(type: Any) -> bool:
+    """Returns whether a type is a pydantic model, or has one among its arguments, as ``list[Model]`` has."""
+    return is_pydantic(type) or any(map(mentions_pydantic, get_args(type)))
 
 
 def has_nan(value: Any) -> bool:

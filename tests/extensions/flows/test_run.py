@@ -301,3 +301,22 @@ def test_gather_is_refused_before_any_step_runs(postroom):
     with pytest.raises(DeclarationError, match=r"await run\.all or run\.each"):
         postroom.drain()
     assert effects == []
+
+
+def test_a_rewound_wait_needs_a_new_notification(postroom):
+    @flow("shop")
+    def sell(run):
+        run.step(do, "draft")
+        run.step(do, run.wait_for("approval"))
+        run.wait_for("never")
+
+    event = queue_json_publish("shop", None)
+    notify_flow("shop", event, "approval", "first", event_id="1")
+    postroom.drain()
+    rewind_flow("shop", event, "do")
+    notify_flow("shop", event, "approval", "first", event_id="1")
+    postroom.drain()
+    assert effects == ["draft", "first", "draft"]
+    notify_flow("shop", event, "approval", "second", event_id="2")
+    postroom.drain()
+    assert effects == ["draft", "first", "draft", "second"]

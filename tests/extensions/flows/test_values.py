@@ -13,7 +13,7 @@ from django.utils.safestring import SafeString, mark_safe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from postroom import Queue, StepFailed, event_status, flow, queue_json_publish
+from postroom import Queue, StepFailed, event_status, flow, notify_flow, queue_json_publish
 from postroom.extensions.flows.values import ANY
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
 
@@ -167,3 +167,16 @@ def test_a_result_that_does_not_fit_is_not_stored(postroom, parallel):
     requeue("shop")
     postroom.drain()
     assert (event_status("shop", event).result, effects) == ("parcel-7", ["asked", "asked"])
+
+
+def test_payloads_and_notifications_may_contain_pydantic_models(postroom):
+    @flow("shop")
+    def sell(run, basket: list[Item | Gift]):
+        if len(basket) == 1:
+            run.restart([*basket, Item(**run.wait_for("more"))])
+        return repr(basket)
+
+    event = queue_json_publish("shop", [Gift(cardText="hello")])
+    notify_flow("shop", event, "more", Item(number=2))
+    postroom.drain()
+    assert event_status("shop", event).result == repr([Gift(cardText="hello"), Item(number=2)])

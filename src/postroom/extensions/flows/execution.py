@@ -30,7 +30,7 @@ from .fingerprint import Source, details_in, source_in
 from .functions import check, identity_of, name_of, result_type
 from .history import NAMED, StepCall
 from .journal import Journal, LeaveFunction
-from .record import Suspension
+from .record import Suspension, Taken, taken_in
 from .signals import check_name
 from .step_key import StepKey
 from .steps import Items, publish
@@ -54,14 +54,6 @@ class Step(Struct):
     source: Source | None = None
     key: str = ""
     """Its idempotency key."""
-
-
-class Taken(Struct, frozen=True):
-    """The checkpoint of a wait that a notification has ended."""
-
-    name: str
-    item: int
-    until: float | None
 
 
 class Execution:
@@ -154,7 +146,7 @@ class Execution:
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
     ) -> Step:
         """Returns a step with its checkpoint, if it has one. It does no I/O."""
-        check(function, self.definition.is_async and not once)
+        check(function, self.definition.is_async, once)
         self.journal.has_transactions |= once
         inner, arguments = function, (args, kwargs)
         if isinstance(function, partial):
@@ -315,13 +307,13 @@ class Execution:
                     self._history.refuse_renamed()
                     self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(until))
                 self._check_cancelled(name)
-                awaited = {each: self._taken.get(each, 0) for each in names}
+                awaited = {each: self._last_seen(each) for each in names}
                 self.journal.suspend(Suspension(name, 0, awaited, until), lambda: _awaited(names))
         self._check_cancelled(name, is_over=True)
         if row.state == StepState.FAILED:  # a late notification is left for the next wait
             what = " or ".join(map(repr, names))
             self._raise(TimeoutError(f"nobody has notified {self._flow} {self.journal.id} of {what} in time"))
-        taken = msgspec.json.decode(row.body, type=Taken | None)
+        taken = taken_in(row)
         notification = self._first_untaken(names[0] if taken is None else taken.name)
         assert notification is not None
         self._taken[notification.step[1:]] = notification.item
@@ -330,10 +322,15 @@ class Execution:
 
     def _first_untaken(self, name: str) -> Row | None:
         rows, index = self._history.notifications.get(name, ()), self._next_notification.get(name, 0)
-        while index < len(rows) and rows[index].item <= self._taken.get(name, 0):
+        taken, discarded = self._taken.get(name, 0), self.journal.record.discarded
+        while index < len(rows) and (rows[index].item <= taken or (name, rows[index].item) in discarded):
             index += 1
         self._next_notification[name] = index
         return rows[index] if index < len(rows) else None
+
+    def _last_seen(self, name: str) -> int:
+        rows = self._history.notifications.get(name)
+        return max(rows[-1].item if rows else 0, self._taken.get(name, 0))
 
     def _take(self, name: str, row: Row | None, taken: Taken) -> Row:
         journal, body = self.journal, msgspec.json.encode(taken)

@@ -104,7 +104,7 @@ def _found(path: str) -> Any:
         return None
 
 
-def check(function: object, may_be_async: bool) -> None:
+def check(function: object, may_be_async: bool, once: bool) -> None:
     """Raises DeclarationError if the object cannot be called as a step."""
     if isinstance(function, partial):
         function = function.func
@@ -116,9 +116,13 @@ def check(function: object, may_be_async: bool) -> None:
             f"a step is a function, and this is {name}. Give the function itself, and not what it returns: "
             "run.step(charge, order), or run.all(partial(charge, order))"
         )
+    if once and is_async(function):
+        raise DeclarationError(
+            f"{name} cannot run once, because Django has no async transactions: make it a plain def"
+        )
     if not may_be_async and is_async(function):
         raise DeclarationError(
-            f"{name} is async, so it can only be a step of an async flow, and cannot run once in a transaction"
+            f"{name} is async, so it can only be a step of an async flow: write async def there too"
         )
 
 

@@ -173,7 +173,8 @@ class History:
         self._refuse_any(
             changed,
             "has run with other arguments. What can change, such as the time or the rows of a query, belongs in a "
-            "step. If the code has changed, give this step the old arguments, or put the change under run.patched",
+            "step, and a step must not modify its arguments. "
+            "If the code has changed, give this step the old arguments, or put the change under run.patched",
         )
         self._refuse_any(
             unclear,

@@ -107,11 +107,12 @@ class Cancel(Struct, frozen=True):
 
 
 class Rewind(Struct, frozen=True):
-    """Somebody wants these steps to run again. ``lease`` is that of the state in which they were chosen, and
-    ``instance`` is new."""
+    """Somebody wants these steps to run again, without the notifications that they have taken. ``lease`` is that of
+    the state in which they were chosen, and ``instance`` is new."""
 
     lease: str
     steps: list[str]
+    notifications: list[tuple[str, int]]
     instance: str
     queue: str
     event: Message
@@ -251,9 +252,9 @@ def _continued(stored: Stored, arrived: Suspends | Restarts | Amends | Returns) 
     if isinstance(arrived, Restarts):
         if record.cancelled_at:
             return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
-        return _suspended(stored, Suspension(), event=arrived.event, turn=record.turn + 1, taken=arrived.taken), (
-            Action.ARM
-        )
+        discarded = [(name, item) for name, item in record.discarded if item > arrived.taken.get(name, 0)]
+        changes = {"event": arrived.event, "turn": record.turn + 1, "taken": arrived.taken, "discarded": discarded}
+        return _suspended(stored, Suspension(), **changes), Action.ARM
     if record.cancellation:
         return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
     return Stored(FlowState.DONE, stored.runner, result=arrived.result), Action.REPORT
@@ -280,7 +281,8 @@ def _rewound(stored: Stored | None, arrived: Rewind) -> Transition:
         return stored, Action.IGNORE
     forget = list(dict.fromkeys(stored.record.forget + arrived.steps))
     changes = {"queue": arrived.queue, "event": arrived.event, "instance": arrived.instance, "forget": forget}
-    return _suspended(stored, Suspension(), **changes), Action.ARM
+    discarded = list(dict.fromkeys(stored.record.discarded + arrived.notifications))
+    return _suspended(stored, Suspension(), discarded=discarded, **changes), Action.ARM
 
 
 def _discarded(stored: Stored | None, arrived: Buried | Dropped) -> Transition:

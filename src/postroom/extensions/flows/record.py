@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.extensions.results.results import Row
-from postroom.extensions.results.states import ENDED, FlowState
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.wire.message import Message
 
 NOTIFIED: Final = "?"
@@ -19,7 +19,7 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
     """What a suspended flow waits for. Without an ``operation``, it can resume at once.
 
     ``operation`` is the name of the sleep, wait or parallel step. ``items`` is the number of the step's results.
-    ``notifications`` maps each awaited name to the number of the last notification that the flow has taken. ``until``
+    ``notifications`` maps each awaited name to the number of the last notification that the flow has seen. ``until``
     is the end of the sleep or the deadline of the wait, in seconds since the epoch.
     """
 
@@ -27,6 +27,14 @@ class Suspension(Struct, frozen=True, omit_defaults=True):
     items: int = 0
     notifications: dict[str, int] = {}
     until: float | None = None
+
+
+class Taken(Struct, frozen=True):
+    """The checkpoint of a wait that has ended with the notification of this name and number."""
+
+    name: str
+    item: int
+    until: float | None
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
@@ -49,6 +57,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     """How often the flow has called ``Run.restart``."""
     taken: dict[str, int] = {}
     """The number of the last notification of each name that earlier turns have taken."""
+    discarded: list[tuple[str, int]] = []
+    """The names and numbers of the notifications that were taken by waits which have been rewound."""
     cancellation: str = ""
     """The id of the request that has cancelled the flow."""
     cancelled_at: str = ""
@@ -92,3 +102,9 @@ def stored_in(row: Row) -> Stored:
         case _:
             record = Record()
     return Stored(state, row.source, record, version=row.at)
+
+
+def taken_in(row: Row) -> Taken | None:
+    """Returns the notification that a checkpoint names, if it is that of a wait."""
+    is_wait = row.state == StepState.DONE and not row.source and row.step.startswith("wait_for ")
+    return msgspec.json.decode(row.body, type=Taken | None) if is_wait else None

@@ -252,7 +252,7 @@ class AsyncRun(_Operations):
     @overload
     async def each(
         self,
-        function: Callable[[T], Awaitable[R]] | Callable[[T], R] | Queue[T],
+        function: Callable[[T], Awaitable[R]],
         items: Iterable[T],
         /,
         *,
@@ -262,7 +262,27 @@ class AsyncRun(_Operations):
     @overload
     async def each(
         self,
-        function: Callable[[T], Awaitable[R]] | Callable[[T], R] | Queue[T],
+        function: Callable[[T], Awaitable[R]],
+        items: Iterable[T],
+        /,
+        *,
+        once: bool = ...,
+        return_exceptions: Literal[True],
+    ) -> list[R | StepFailed]: ...
+    @overload
+    async def each(
+        self,
+        function: Callable[[T], R] | Queue[T],
+        items: Iterable[T],
+        /,
+        *,
+        once: bool = ...,
+        return_exceptions: Literal[False] = ...,
+    ) -> list[R]: ...
+    @overload
+    async def each(
+        self,
+        function: Callable[[T], R] | Queue[T],
         items: Iterable[T],
         /,
         *,

@@ -15,7 +15,9 @@ from postroom.queues.queue import SIGNALS_SUFFIX, Queue
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message, check_id
+from postroom.wire.reply import WrongReply
 
+from .functions import as_json
 from .machine import Action, Cancel
 from .messages import Cancellation, Notification, Signal, Timer, message_for
 from .record import NOTIFIED, Stored
@@ -69,7 +71,10 @@ def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any, 
     if event_id is not None:
         check_id(registry.queue(queue).name, event_id)
     check_name(name)
-    return Notification(flow_id, name, value, event_id or "")
+    try:
+        return Notification(flow_id, name, as_json(value), event_id or "")
+    except WrongReply as error:
+        raise WrongPayload(f"the value of notification {name!r} must be JSON: {error}") from error
 
 
 def check_name(name: str) -> None:

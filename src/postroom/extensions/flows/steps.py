@@ -122,7 +122,7 @@ def of_function(
     definition: Definition, function: Callable[..., Any], values: list[Any], once: bool, options: StepOptions
 ) -> Items:
     """Returns a step that calls a function with each value."""
-    check(function, definition.is_async and not once)
+    check(function, definition.is_async, once)
     calls = [partial(function, value) for value in values]
     inner = function.func if isinstance(function, partial) else function
     base = getattr(function, "__qualname__", "each")
@@ -135,7 +135,7 @@ def of_calls(
 ) -> Items:
     """Returns a step that calls each of these functions."""
     for function in functions:
-        check(function, definition.is_async and not once)
+        check(function, definition.is_async, once)
     calls = [partial(function) for function in functions]
     arguments = [(name_of(call.func), call.args, call.keywords) for call in calls]
     return _of_calls(definition, "all", "all", arguments, calls, once, options)

@@ -4,18 +4,16 @@ An annotation decides the type. Where there is none, a *shape* is stored beside 
 values that JSON would turn into others, such as a ``datetime``, a set or an integer key.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pkgutil import resolve_name
-from typing import Any, Final, get_args
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
 
-from postroom.errors import DeclarationError
-from postroom.wire.codec import BadBody, Codec, has_nan, is_pydantic, name_of, plain
+from postroom.wire.codec import BadBody, Codec, has_nan, is_pydantic, mentions_pydantic, name_of, with_models
 from postroom.wire.reply import WrongReply
 
 _SCALARS: Final[dict[str, type]] = {
@@ -49,10 +47,8 @@ class ValueType:
         self.annotation = annotation
         self._is_vague = annotation in _VAGUE
         self._decode: Callable[[bytes], Any]
-        if is_pydantic(annotation):
+        if mentions_pydantic(annotation):
             self._decode = Codec(annotation).decode
-        elif _mentions_pydantic(annotation):
-            self._decode = _pydantic_decoder(annotation)
         elif isinstance(annotation, type) and issubclass(annotation, str) and hasattr(annotation, "__html__"):
             self._decode = lambda body: annotation(msgspec.json.decode(body, type=str))
         else:
@@ -91,22 +87,20 @@ def encoded(value: Any, max_bytes: int) -> bytes:
     """Returns a result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
     try:
         body = _encode(value)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+    except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise WrongReply(
-            f"it returned a {type(value).__qualname__}, which is not JSON ({error}): return ids, or text and numbers"
+            f"a {type(value).__qualname__} is not JSON ({error}): use ids, or text and numbers"
         ) from error
     if b"null" in body and has_nan(value):
-        raise WrongReply("it returned NaN or infinity, which JSON cannot carry")
+        raise WrongReply("JSON cannot carry NaN or infinity")
     if len(body) > max_bytes:
-        raise WrongReply(f"it returned {len(body)} bytes as JSON, and the queue's max_bytes is {max_bytes}")
+        raise WrongReply(f"the result is {len(body)} bytes as JSON, and the queue's max_bytes is {max_bytes}")
     return body
 
 
 def _to_json(value: Any) -> Any:
-    if is_pydantic(type(value)):
-        return msgspec.Raw(Codec(type(value)).encode("", value))
     try:
-        return plain(value)
+        return with_models(value)
     except TypeError:
         raise TypeError(f"there is no JSON for {type(value).__qualname__}") from None
 
@@ -119,21 +113,6 @@ def _nested_model(kind: Any, data: Any) -> Any:
     if not is_pydantic(kind):
         raise ValueError(f"{name_of(kind)} cannot be read from JSON")
     return Codec(kind).decode(msgspec.json.encode(data))
-
-
-def _mentions_pydantic(annotation: Any) -> bool:
-    return is_pydantic(annotation) or any(map(_mentions_pydantic, get_args(annotation)))
-
-
-def _pydantic_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    pydantic = sys.modules["pydantic"]
-    try:
-        adapter = pydantic.TypeAdapter(annotation)
-    except pydantic.PydanticUserError as error:
-        raise DeclarationError(f"{name_of(annotation)} cannot be read from JSON: {error}") from error
-    has_names = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
-    names = {"by_alias": True, "by_name": True} if has_names else {}
-    return lambda body: adapter.validate_json(body, **names)
 
 
 ANY: Final = ValueType(Any)
