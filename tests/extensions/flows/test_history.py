@@ -3,13 +3,14 @@
 import sys
 from dataclasses import field, make_dataclass
 from functools import partial
+from itertools import permutations
 from types import ModuleType
 
 import msgspec
 import pydantic
 import pytest
 
-from postroom import Queue, event_status, flow, notify_flow, queue_json_publish
+from postroom import Queue, event_status, flow, list_flows, notify_flow, queue_json_publish
 from tests.extensions.flows.effects import do, effects
 
 
@@ -86,14 +87,26 @@ def with_lambdas(run, checks):
     run.step(lambda: charge(7))
 
 
+class Channel:
+    def __init__(self, name):
+        self.name = name
+
+    def send(self):
+        do(self.name)
+
+
 @pytest.mark.parametrize(
     ("old", "new"),
     [
         (partial(with_lambdas, checks=False), partial(with_lambdas, checks=True)),
         (lambda run: run.step(partial(charge, 7)), lambda run: [run.step(partial(charge, n)) for n in (8, 7)]),
         (lambda run: run.step(charge, {1: 2}), lambda run: run.step(charge, {1: 3})),
+        (lambda run: run.step(Channel("charge").send), lambda run: [run.step(Channel(n).send) for n in "ab"]),
+        (lambda run: run.step(charge, 7), lambda run: run.each(charge, [7])),
+        (partial(with_lambdas, checks=False), lambda run: run.step(charge, 7)),
+        (lambda run: run.all(partial(charge, 7)), lambda run: run.all(partial(check, 7), partial(charge, 7))),
     ],
-    ids=["a lambda before a lambda", "other arguments in a partial", "other arguments with integer keys"],
+    ids=["lambda", "partial", "integer keys", "another instance", "parallel", "without its lambda", "all"],
 )
 def test_an_ambiguous_change_is_refused(deploy, old, new):
     status = deploy(old, new)
@@ -153,3 +166,49 @@ def test_a_patch_applies_only_to_flows_that_have_not_passed_it(postroom):
     postroom.drain()
     assert effects == ["sms late", "second sms late"]
     assert [event_status("shop", name).state for name in ("early", "late")] == ["done", "done"]
+
+
+FORMS = [
+    lambda run: run.step(charge, 7),
+    lambda run: run.step(partial(charge, 7)),
+    lambda run: run.options(name="pay").step(charge, 7),
+]
+
+
+@pytest.mark.parametrize(("old", "new"), list(permutations(FORMS, 2)))
+def test_a_call_in_another_form_is_the_same_step(deploy, old, new):
+    assert (deploy(old, new).state, effects) == ("done", ["charge"])
+
+
+def test_a_removed_step_affects_no_later_call_or_patch(postroom):
+    deployed = []
+
+    @flow("shop")
+    def sell(run):
+        if not deployed:
+            run.step(do, "thank")
+        run.wait_for("go")
+        if run.patched("ask"):
+            run.step(do, "ask")
+
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    deployed.append(True)
+    notify_flow("shop", event, "go")
+    postroom.drain()
+    assert effects == ["thank", "ask"]
+
+
+def test_a_wait_that_gets_another_name_keeps_its_timeout(deploy):
+    def wait(run, *names):
+        try:
+            run.step(do, run.wait_for_any(*names, timeout=1)[0])
+        except TimeoutError:
+            run.step(do, "timeout")
+
+    def pay():
+        (waiting,) = list_flows("shop")
+        notify_flow("shop", waiting.id, "paid")
+
+    status = deploy(lambda run: wait(run, "paid"), lambda run: wait(run, "paid", "cancelled"), pay)
+    assert (status.state, effects) == ("done", ["timeout"])

@@ -53,7 +53,7 @@ def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):
             continue
         assert stored_in(Row("", 0, stored.state, stored.runner, stored.body(), 0.0)) == stored
         if before is not None and before.record.cancellation:
-            assert stored.record.cancellation == before.record.cancellation or stored.state is FlowState.CANCELLED
+            assert stored.record.cancellation == before.record.cancellation or stored.state in ENDED
         if action is Action.RUN:
             assert before is None or before.state is not FlowState.RUNNING or before.runner == token_of(event)
             leases.append(stored.record.lease)

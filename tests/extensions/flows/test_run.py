@@ -320,3 +320,20 @@ def test_a_rewound_wait_needs_a_new_notification(postroom):
     notify_flow("shop", event, "approval", "second", event_id="2")
     postroom.drain()
     assert effects == ["draft", "first", "draft", "second"]
+
+
+def test_a_failure_that_the_flow_wraps_runs_again_after_a_requeue(postroom):
+    @flow(Queue("shop", None, max_attempts=2))
+    def sell(run):
+        try:
+            run.step(do, "ship")
+        except StepFailed as failed:
+            raise RuntimeError("the order has failed") from failed
+
+    broken.add("ship")
+    event = queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    broken.clear()
+    requeue("shop")
+    postroom.drain()
+    assert (event_status("shop", event).state, effects) == ("done", ["ship"])

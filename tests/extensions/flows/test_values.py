@@ -1,6 +1,7 @@
 """What a step returns is the same in the first run and in every replay."""
 
 import copy
+import json
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -14,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from postroom import Queue, StepFailed, event_status, flow, notify_flow, queue_json_publish
+from postroom.errors import DeclarationError
 from postroom.extensions.flows.values import ANY
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
 
@@ -138,7 +140,8 @@ def test_the_dataclass_of_a_child_is_also_a_dict(postroom):
     flow("shop")(lambda run: seen.append(run.step(parcels, 7)))
     result_of(postroom, "shop")
     for parcel in (seen[0], copy.deepcopy(seen[0])):
-        assert (parcel.number, parcel["number"], parcel.items) == (7, 7, ["book"])
+        assert (parcel.number, parcel["number"]) == (7, 7)
+        assert json.dumps(parcel) == '{"number": 7, "items": ["book"]}'
         assert parcel == Parcel(7, ["book"])
         assert parcel == {"number": 7, "items": ["book"]}
         assert isinstance(parcel, Parcel)
@@ -180,3 +183,35 @@ def test_payloads_and_notifications_may_contain_pydantic_models(postroom):
     notify_flow("shop", event, "more", Item(number=2))
     postroom.drain()
     assert event_status("shop", event).result == repr([Gift(cardText="hello"), Item(number=2)])
+
+
+@dataclass(frozen=True)
+class Tagged:
+    tags: frozenset[str]
+
+
+def tagged() -> list[Tagged]:
+    return [Tagged(frozenset("qwertz"))]
+
+
+def test_sets_in_payloads_and_fields_have_the_same_order_too(postroom):
+    @flow("shop")
+    def sell(run, tags: set[str]):
+        return [*tags, *run.step(tagged)[0].tags]
+
+    assert result_of(postroom, "shop", set("qwertz")) == sorted("qwertz") * 2
+
+
+class Refund(pydantic.BaseModel):
+    number: int
+
+
+def decide() -> Item | Refund:
+    return Refund(number=1)
+
+
+def test_a_union_that_would_change_the_class_is_refused(postroom):
+    flow("shop")(lambda run: run.step(decide))
+    queue_json_publish("shop", None)
+    with pytest.raises(DeclarationError, match="Refund would be read as Item"):
+        postroom.drain()

@@ -27,11 +27,11 @@ from .definition import Definition, StepOptions
 from .exactly_once import Encoded, has_committed, in_transaction
 from .failure import Failure, failure_of, is_last
 from .fingerprint import Source, details_in, source_in
-from .functions import check, identity_of, name_of, result_type
-from .history import NAMED, StepCall
+from .functions import check, name_of, result_type
 from .journal import Journal, LeaveFunction
-from .record import Suspension, Taken, taken_in
+from .record import WAIT, Suspension, Taken, taken_in
 from .signals import check_name
+from .step_call import StepCall
 from .step_key import StepKey
 from .steps import Items, publish
 from .store import PRECISION, timer_id
@@ -78,6 +78,7 @@ class Execution:
         self._is_inside = False
         self._outcome: BaseException | None = None
         """The exception that the latest operation has raised on purpose."""
+        self._latest_operation = ""
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
         self._outside = self._open_transactions()  # those of a test
@@ -151,11 +152,11 @@ class Execution:
         inner, arguments = function, (args, kwargs)
         if isinstance(function, partial):
             inner, arguments = function.func, ((*function.args, *args), function.keywords | kwargs)
-        identity = identity_of(inner) if options.name is None else NAMED + options.name
-        call = StepCall(options.name or name_of(function), identity, arguments, lambda: (args, kwargs))
+        call = StepCall(name_of(function), options.name, [inner], arguments, lambda: (args, kwargs))
         name, row = self._history.next_step(call)
         while row is not None and row.state == StepState.CANCELLED and not self.is_cancelled:
             name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
+        self._latest_operation = name
         return Step(name, call, result_type(function), options, once, row)
 
     def start(self, step: Step) -> None:
@@ -242,11 +243,13 @@ class Execution:
     def parallel(self, items: Items, options: StepOptions, return_exceptions: bool) -> list[Any]:
         """Publishes an event for each item, as one step, and returns the results."""
         journal, count = self.journal, len(items.payloads)
-        identity = items.identity if options.name is None else NAMED + options.name
-        call = StepCall(options.name or items.base, identity, items.arguments, lambda: items.payloads)
+        call = StepCall(
+            items.base, options.name, items.functions, items.arguments, lambda: items.payloads, items.identity
+        )
         if not count:
             return []
         name, row = self._history.next_step(call)
+        self._latest_operation = name
         if row is None:
             events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
             source = call.source(new_id(), items.queue.name if items.are_flows else "")
@@ -277,6 +280,7 @@ class Execution:
 
     def sleep(self, pause: Pause) -> None:
         name, row = self._history.next_named("sleep")
+        self._latest_operation = name
         if row is None:
             self._history.refuse_renamed()
             row = self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(self._end_of(pause)))
@@ -292,8 +296,8 @@ class Execution:
             raise DeclarationError(f"{self._flow} cannot wait for nothing: give the names of the notifications")
         for each in names:
             check_name(each)
-        name, row = self._history.next_named(_wait_base(names))
-        is_new = row is None
+        name, row = self._history.next_wait(_wait_base(names), names)
+        self._latest_operation, is_new = name, row is None
         if row is None or row.state == StepState.STARTED:
             first = min(filter(None, map(self._first_untaken, names)), key=lambda each: each.at, default=None)
             until = self._deadline(row, timeout)
@@ -389,19 +393,28 @@ class Execution:
         if self._leave is not None:
             raise self._leave
         if error is not None and (self._cancellation is None or not isinstance(error, EventCancelled)):
-            if isinstance(error, StepFailed) and (error.step, 0) in self._history.rows:
-                self._prepare_requeue(error)
+            self._prepare_requeue(error)
             raise error
         try:
-            body = b"null" if error is not None else encoded(returned, self.definition.queue.max_bytes)
+            body = None if self._cancellation is not None else encoded(returned, self.definition.queue.max_bytes)
         except WrongReply as wrong:
             raise DeclarationError(f"{self._flow}: {wrong}") from wrong
         # A timer of an earlier version looks like a start, so the flow must not be forgotten before it has arrived.
         self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
 
-    def _prepare_requeue(self, error: StepFailed) -> None:
-        if error is self._outcome:
-            self.journal.forget_failure(error.step)
+    def _prepare_requeue(self, error: BaseException) -> None:
+        """Lets the step whose failure buries the flow run again after a requeue, unless the flow has gone on
+        since."""
+        failed = next(
+            (each for each in (error, error.__cause__, error.__context__) if isinstance(each, StepFailed)), None
+        )
+        if failed is None or (failed.step, 0) not in self._history.rows:
+            return
+        attempt = 1 if self._attempt.checkpointed else self._attempt.events[0].attempt
+        if not is_last(error, self.definition.rules, attempt, self.definition.queue.max_attempts, None):
+            return
+        if failed.step == self._latest_operation:
+            self.journal.forget_failure(failed.step)
         else:
             error.add_note(
                 "\nThe flow has gone on after this failure, so a requeue does not run the step again. "
@@ -423,7 +436,7 @@ def _wait_base(names: Sequence[str]) -> str:
     listed = ", ".join(sorted(set(names)))
     if len(listed) > 200:
         listed = f"{listed[:180]} {blake2b(listed.encode(), digest_size=8).hexdigest()}"
-    return f"wait_for {listed}"
+    return WAIT + listed
 
 
 def _duration(seconds: float) -> str:

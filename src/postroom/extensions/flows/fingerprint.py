@@ -5,7 +5,7 @@ shape of the result, and ``Details``. An earlier version wrote only the first li
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -14,13 +14,19 @@ from msgspec import Struct
 
 from postroom.wire.codec import is_pydantic
 
+OPAQUE: Final = "?"
+"""The path of a field that is present if the arguments contain an object of which only the type is hashed."""
+
 
 class Details(Struct, frozen=True, omit_defaults=True):
-    """``fields`` has a hash for each field of the arguments, by its path. ``findable``: the function could be found
-    at its location. For a parallel step, ``seed`` is part of its events' ids, and ``children`` is their queue if that
-    has a flow."""
+    """``fields`` has a hash for each field of the arguments, by its path. ``function`` is the identity of the
+    function, even if the step has a name of its own, and empty for a parallel step. ``names`` are the bare names of
+    the functions that the step calls. ``findable``: the function could be found at its location. For a parallel step,
+    ``seed`` is part of its events' ids, and ``children`` is their queue if that has a flow."""
 
     fields: dict[str, str] = {}
+    function: str = ""
+    names: list[str] = []
     findable: bool = False
     seed: str = ""
     children: str = ""
@@ -62,8 +68,11 @@ def _type_name(value: Any) -> str:
 
 
 def _stand_in(value: Any) -> Any:
-    """Returns what is hashed for a value that is not JSON: the given fields of a pydantic model, or else its type."""
-    return _fields_of(value) or _type_name(value)
+    """Returns what is hashed for a value that is not JSON: the given fields of a pydantic model, the primary key of a
+    Django model, or else its type."""
+    if hasattr(type(value), "_meta") and hasattr(value, "pk"):
+        return [_type_name(value), str(value.pk)]
+    return [_type_name(value), fields_of(value)]
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_stand_in, order="deterministic").encode
@@ -82,6 +91,12 @@ def digest_of(arguments: Any) -> str:
     return _digest(_encode, arguments)
 
 
+def call_digest_of(arguments: tuple[Sequence[Any], Any] | list[Any]) -> str:
+    """Returns ``digest_of`` the arguments of a call together with their classes, which JSON does not show."""
+    values = [*arguments[0], *arguments[1].values()] if isinstance(arguments, tuple) else arguments[:1]
+    return digest_of([arguments, sorted(type(each).__name__ for each in values)])
+
+
 def first_version_digest_of(arguments: Any) -> str:
     return _digest(_encode_as_before, arguments)
 
@@ -91,14 +106,15 @@ def field_hashes(arguments: Any) -> dict[str, str]:
     parts: defaultdict[str, list[str]] = defaultdict(list)
     try:
         _collect(arguments, "", parts)
-    except RecursionError:
-        return {}
+    except (RecursionError, TypeError, ValueError, OverflowError):
+        return {"": digest_of(arguments), OPAQUE: ""}
     return {path: _hash(ascii(values).encode(), 6) for path, values in parts.items()}
 
 
 def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
-    """Returns whether the arguments agree in the fields that both have. So a deploy may add or remove a field."""
-    return all(now.get(path, value) == value for path, value in before.items())
+    """Returns whether the arguments agree, apart from fields that only one side has. So a deploy may add a field."""
+    fewer, more = sorted((before, now), key=len)
+    return fewer.items() <= more.items()
 
 
 def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]") -> None:
@@ -110,23 +126,28 @@ def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]") -> Non
         for key in sorted(value, key=repr):
             _collect(key, path, parts)
             _collect(value[key], path, parts)
+    elif fields := fields_of(value):
+        here.append(type(value).__name__)
+        for name, field in fields.items():
+            _collect(field, f"{path}.{name}", parts)
     elif isinstance(value, list | tuple | set | frozenset):
         here.append(f"[{len(value)}")
         for item in value if isinstance(value, list | tuple) else sorted(value, key=repr):
             _collect(item, path, parts)
-    elif fields := _fields_of(value):
-        here.append("object")
-        for name, field in fields.items():
-            _collect(field, f"{path}.{name}", parts)
     else:
         here.append(digest_of(value))
+        if _encode(value).startswith(b"[") and not is_pydantic(type(value)):
+            parts[OPAQUE] = []
 
 
-def _fields_of(value: Any) -> dict[str, Any]:
+def fields_of(value: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass, a struct, a model or a named tuple, and nothing for other values."""
     kind = type(value)
     names: Iterable[str]
     if is_pydantic(kind):
         names = sorted(value.model_fields_set)  # a default may be the time, or random
     else:
-        names = getattr(kind, "__struct_fields__", ()) or getattr(kind, "__dataclass_fields__", ())
+        declared = ("__struct_fields__", "__dataclass_fields__", *(["_fields"] if isinstance(value, tuple) else []))
+        names = next((getattr(kind, each) for each in declared if hasattr(kind, each)), ())
+        names = names or [each.name for each in getattr(kind, "__attrs_attrs__", ())]
     return {name: getattr(value, name, None) for name in names}

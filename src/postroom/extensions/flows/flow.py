@@ -21,6 +21,7 @@ from .calling import call_in_thread
 from .definition import Definition
 from .messages import Call, Cancellation, Notification, Signal
 from .run import AsyncRun, Run
+from .values import may_contain_sets, with_sorted_sets
 from .worker import run_async_flow, run_flow
 
 _NOT_FOR_STEPS: Final = ("using", "keep_results")
@@ -68,6 +69,7 @@ class DeclareFlow(AssignQueue, frozen=True):
             return Definition(*queues, rules, self.using, kept, self.timeout, is_async)
 
         def with_payload(event: Any) -> Callable[[Any], Any]:
+            event = with_sorted_sets(event) if may_contain_sets(definition().queue.codec.type) else event
             return (lambda run: target(run, event)) if takes_payload else target
 
         def consume(event: Any) -> Any:

@@ -2,13 +2,14 @@
 
 import dis
 import inspect
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from hashlib import blake2b
 from pkgutil import resolve_name
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import msgspec
 
@@ -16,7 +17,9 @@ from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import project
 from postroom.queues.signals import NeedsNewerCode
 
-from .values import ANY, ValueType, encoded, restored
+from .values import ANY, UncheckedType, ValueType, encoded, restored
+
+LAMBDA: Final = "<lambda>"
 
 
 def name_of(function: Callable[..., Any]) -> str:
@@ -32,13 +35,13 @@ def location_of(function: Callable[..., Any]) -> str:
 
 def identity_of(function: Callable[..., Any]) -> str:
     """Returns a function's location. If other functions can share that, a space and a hash follow, which covers a
-    lambda's code, the functions that a closure calls, and the class of a bound method."""
+    lambda's code, the functions that a closure calls, and the class of a bound method or a callable object."""
     parts: list[str] = []
-    owner = getattr(function, "__self__", None)
+    owner = getattr(function, "__self__", None) if hasattr(function, "__qualname__") else function
     if owner is not None and not isinstance(owner, ModuleType):
         parts.append((owner if isinstance(owner, type) else type(owner)).__qualname__)
     if isinstance(function, FunctionType) and "<" in function.__qualname__:
-        if function.__name__ == "<lambda>":
+        if function.__name__ == LAMBDA:
             parts.append(_vocabulary(function.__code__))
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
@@ -46,6 +49,13 @@ def identity_of(function: Callable[..., Any]) -> str:
                     parts.append(cell.cell_contents.__qualname__)
     location = location_of(function)
     return f"{location} {blake2b(repr(parts).encode(), digest_size=6).hexdigest()}" if parts else location
+
+
+def names_in(function: Callable[..., Any]) -> set[str]:
+    """Returns the bare name of a function, or for a lambda the names of all that it may call."""
+    if isinstance(function, FunctionType) and function.__name__ == LAMBDA:
+        return {name for code in _nested(function.__code__) for name in code.co_names + code.co_freevars}
+    return {name_of(function).rpartition(".")[2]}
 
 
 @lru_cache(1000)
@@ -56,9 +66,9 @@ def _vocabulary(code: CodeType) -> str:
         words.update(each.co_names)
         for constant in each.co_consts:
             for value in constant if isinstance(constant, tuple | frozenset) else (constant,):
-                if type(value) in (str, bytes, int, float):
-                    words.add(value)
-        words.update(step.argval for step in dis.get_instructions(each) if step.opname == "LOAD_SMALL_INT")
+                if type(value) in (str, bytes, int, float, bool):
+                    words.add((value, type(value).__name__))
+        words.update((step.argval, "int") for step in dis.get_instructions(each) if step.opname == "LOAD_SMALL_INT")
     return " ".join(sorted(map(repr, words)))
 
 
@@ -88,13 +98,17 @@ def reference(function: Callable[..., Any]) -> str:
 def function_at(path: str) -> Callable[..., Any]:
     """Returns the function at an import path. Raises NeedsNewerCode if there is none, as during a deploy. Raises
     PostroomError unless the application defines it: write access to the broker must not allow calling any library."""
-    if project.is_own(path.partition(":")[0].partition(".")[0]):
+    if _is_own(path):
         function: Callable[..., Any] | None = _found(path)
         if function is None:
             raise NeedsNewerCode(f"there is no function {path} here")
-        if reference(function) == path:  # otherwise the application has only imported it
+        if _is_own(reference(function)):  # otherwise the application has only imported it
             return function
     raise PostroomError(f"{path} is not a function of this application, so it cannot be a step")
+
+
+def _is_own(path: str) -> bool:
+    return bool(path) and project.is_own(path.partition(":")[0].partition(".")[0])
 
 
 def _found(path: str) -> Any:
@@ -147,9 +161,24 @@ def _type(function: Callable[..., Any], name: str) -> ValueType:
 def result_type(function: Callable[..., Any]) -> ValueType:
     """Returns the type of the function's result. Raises DeclarationError if it cannot be JSON."""
     try:
+        if isinstance(function, partial) or not hasattr(function, "__qualname__"):
+            return _unchecked(function.func if isinstance(function, partial) else type(function).__call__)
         return _type(function, "return")
     except TypeError:  # it cannot be hashed, or has no annotations
         return ANY
+
+
+@lru_cache(1000)
+def _unchecked(function: Callable[..., Any]) -> ValueType:
+    try:
+        return UncheckedType(result_type(function))
+    except DeclarationError:
+        return ANY
+
+
+def result_type_of_worker(worker: Any) -> ValueType:
+    """Returns the type of what the worker of another queue returns."""
+    return _unchecked(getattr(worker, "function", None) or getattr(worker, "consume", worker))
 
 
 def typed(
@@ -164,10 +193,10 @@ def typed(
     for name, value in bound.arguments.items():
         if signature.parameters[name].kind not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD):
             its = _type(function, name)
-            bound.arguments[name] = value if its is ANY else its.decode(*its.encode(value, 1 << 40))
+            bound.arguments[name] = value if its is ANY else its.decode(*ANY.encode(value, sys.maxsize))
     return bound
 
 
 def as_json(value: Any) -> Any:
     """Returns a value in a form that any queue can encode, even if it contains pydantic models."""
-    return msgspec.json.decode(encoded(value, 1 << 40))
+    return msgspec.json.decode(encoded(value, sys.maxsize))

@@ -1,75 +1,37 @@
 """The checkpoints of a flow, and which of them belongs to each call in a replay.
 
 A checkpoint is named after its operation and numbered: ``charge``, ``charge#2``, and after the fifth restart
-``charge@5``. Sleeps and waits are matched by that name alone. A step is matched by its function and its arguments, so
-a deploy can add a step anywhere. Where a change could make a finished step run again, the replay is refused.
+``charge@5``. Sleeps and waits are matched by that name. A step is matched by its function and its arguments, so a
+deploy can add a step anywhere. Where a change could make a finished step run again, the replay is refused.
+
+The times of the checkpoints put them in the order of the function. So a step that a deploy has inserted gets a time
+just after that of the checkpoint before it.
 """
 
 import re
+import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property, lru_cache
-from typing import Any, Final
-
-import msgspec
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from typing import Final, NoReturn
 
 from postroom.errors import FlowChanged
 from postroom.extensions.results.results import Row
 
-from .fingerprint import Details, Source, details_in, digest_of, field_hashes, same_fields, source_in
-from .fingerprint import first_version_digest_of as old_digest_of
+from .fingerprint import details_in, source_in
 from .functions import exists
-from .record import NOTIFIED
+from .record import NOTIFIED, WAIT, taken_in
+from .step_call import Likeness, StepCall
 
 ONCE: Final = "!"
 """The prefix of the rows that ``Run.once`` commits in the application's transaction."""
-NAMED: Final = "="
-"""The prefix of the identity of a step that has a name of its own."""
+
+SPACING: Final = 0.001
+INSERTED_SPACING: Final = 0.00002
+"""Seconds between the times of two checkpoints, at least, and between those of inserted ones."""
 
 _NUMBERED: Final = re.compile(r"(.*?)(?:#(\d+))?")
-_is_findable: Final = lru_cache(1000)(exists)
-
-
-class StepCall:
-    """A call of a step. ``base`` begins the name of its checkpoint. ``old_arguments`` returns what an earlier version
-    has hashed for it."""
-
-    def __init__(self, base: str, identity: str, arguments: Any, old_arguments: Callable[[], Any]) -> None:
-        self.base = base
-        self.identity = identity
-        self.location = identity.partition(" ")[0]
-        self.digest = digest_of(arguments)
-        self._arguments = arguments
-        self._old_arguments = old_arguments
-
-    @cached_property
-    def fields(self) -> dict[str, str]:
-        return field_hashes(self._arguments)
-
-    def source(self, seed: str = "", children: str = "") -> Source:
-        """Returns the description to store. Call it before the step runs, which may change its arguments."""
-        findable = ":" in self.location and _is_findable(self.location)
-        details = msgspec.json.encode(Details(self.fields, findable, seed, children)).decode()
-        path = self.location if findable and "<" not in self.location else ""
-        return Source(path, self.digest, self.identity, "", details)
-
-    def has_function_of(self, source: Source) -> bool:
-        if self.identity.startswith(NAMED):
-            return True
-        if source.identity is None:  # it is known by its name and position alone, unless it has a path
-            return source.path in ("", self.location) or ":" not in self.location
-        return source.identity == self.identity
-
-    def has_moved_from(self, source: Source) -> bool:
-        """Returns whether the checkpoint's function is gone, and this one differs only in its module."""
-        before = (source.identity or source.path).partition(":")[2]
-        now = (self.location if source.identity is None else self.identity).partition(":")[2]
-        return before == now and not exists(source.location)
-
-    def has_arguments_of(self, source: Source, text: str) -> bool:
-        if source.identity is None:
-            return source.digest == old_digest_of(self._old_arguments())
-        return bool(self.digest and self.digest == source.digest) or same_fields(details_in(text).fields, self.fields)
+_USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue this flow"
 
 
 class History:
@@ -83,36 +45,61 @@ class History:
         """The notifications of each name, in the order of their arrival."""
         self.obsolete: set[str] = set()
         """The steps that earlier turns have left behind."""
-        self.latest = 0.0
-        self._unvisited: defaultdict[str, dict[str, Row]] = defaultdict(dict)
-        self._unvisited_names: set[str] = set()
+        self._position = self._end = 0.0  # the times of the latest checkpoint that this run has passed, and of all
+        self._unvisited: dict[str, Row] = {}
+        self._unvisited_steps: defaultdict[str, dict[str, Row]] = defaultdict(dict)  # by the beginning of their name
         self._highest: Counter[str] = Counter()
         self._by_identity: Counter[str | None] = Counter()
         self._called: Counter[str] = Counter()
+        self._named: set[str] = set()
+        self._replayed: dict[tuple[str, str], Row] = {}  # by identity and digest
         self._has_checked_functions = False
-        for row in sorted(rows, key=lambda row: (len(row.step), row.step, row.item)):
+        for row in sorted(rows, key=lambda row: (row.item, row.at)):
             if row.step.startswith(NOTIFIED):
                 self.notifications[row.step.removeprefix(NOTIFIED)].append(row)
-            elif row.step.startswith(ONCE) or not row.step:
+            elif row.step.startswith(ONCE):
                 continue
             elif not row.step.endswith(self._suffix):
                 self.obsolete.add(row.step)
             elif row.item:
                 self.rows[row.step, row.item] = row
             else:
-                self.add(row)
-                self._unvisited_names.add(row.step)
+                self._add(row)
+                self._unvisited[row.step] = row
                 if row.source:
-                    self._unvisited[self._parse(row.step)[0]][row.step] = row
+                    self._unvisited_steps[self._parse(row.step)[0]][row.step] = row
 
-    def add(self, row: Row) -> None:
-        """Adds or replaces the checkpoint of an operation."""
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier run has got further than this one has so far."""
+        return self._position < self._end
+
+    def next_time(self) -> float:
+        """Returns the time for a new checkpoint. It is in order even if the clocks of two machines differ."""
+        if not self.is_replaying:
+            return max(time.time(), self._end + SPACING)
+        first = next(iter(self._unvisited.values())).at
+        return (self._position or first - SPACING) + INSERTED_SPACING
+
+    def store(self, row: Row) -> None:
+        """Adds or replaces the checkpoint of the current operation."""
+        self._add(row)
+        self._position = max(self._position, row.at)
+
+    def _add(self, row: Row) -> None:
         if row.source and (row.step, 0) not in self.rows:
             base, number = self._parse(row.step)
             self._highest[base] = max(self._highest[base], number)
             self._by_identity[source_in(row.source).identity] += 1
         self.rows[row.step, 0] = row
-        self.latest = max(self.latest, row.at)
+        self._end = max(self._end, row.at)
+
+    def _visit(self, row: Row) -> tuple[str, Row]:
+        self._unvisited.pop(row.step, None)
+        if row.source:
+            del self._unvisited_steps[self._parse(row.step)[0]][row.step]
+        self._position = max(self._position, row.at)
+        return row.step, row
 
     def _parse(self, name: str) -> tuple[str, int]:
         found = _NUMBERED.fullmatch(name.removesuffix(self._suffix))
@@ -122,10 +109,10 @@ class History:
     def _name(self, base: str, number: int) -> str:
         return (base if number == 1 else f"{base}#{number}") + self._suffix
 
-    @property
-    def is_replaying(self) -> bool:
-        """Whether an earlier run has got further than this one has so far."""
-        return bool(self._unvisited_names)
+    def _refuse(self, row: Row, why: str) -> NoReturn:
+        raise FlowChanged(f"{self._label} cannot go on: step {row.step!r} {why}")
+
+    # Sleeps, waits and patches
 
     def next_named(self, base: str) -> tuple[str, Row | None]:
         """Returns the name of the next sleep, wait or patch with this base, and its checkpoint if it has one."""
@@ -133,77 +120,95 @@ class History:
             self._called[base] += 1
             name = self._name(base, self._called[base])
             row = self.rows.get((name, 0))
-            if row is None or not row.source:  # otherwise it belongs to a function with the name ``sleep``
-                self._unvisited_names.discard(name)
-                return name, row
+            # The name may belong to a function that is called ``sleep``, or to a notification that ends in ``#2``.
+            if name not in self._named and (row is None or not row.source):
+                self._named.add(name)
+                return (name, None) if row is None else self._visit(row)
+
+    def next_wait(self, base: str, names: Sequence[str]) -> tuple[str, Row | None]:
+        """Does what ``next_named`` does. A wait whose list of names has changed keeps its checkpoint."""
+        name, row = self.next_named(base)
+        if row is not None or not self.is_replaying:
+            return name, row
+        following = next(each for each in self._unvisited.values() if each.at > self._position)
+        before = self._parse(following.step)[0]
+        if following.source or not before.startswith(WAIT) or set(names).isdisjoint(before[len(WAIT) :].split(", ")):
+            return name, None
+        if (taken := taken_in(following)) is not None and taken.name not in names:
+            self._refuse(following, f"has ended with {taken.name!r}, which is no longer awaited. {_USE_PATCHED}")
+        self._named.discard(name)
+        self._called[base] -= 1
+        self._named.add(following.step)
+        return self._visit(following)
+
+    # Steps
 
     def next_step(self, call: StepCall) -> tuple[str, Row | None]:
         """Returns the name of a step, and its checkpoint if it has one. Raises FlowChanged."""
-        candidates = self._unvisited.get(call.base)
-        row = self._match(call, candidates.values()) if candidates else None
-        if row is not None and candidates:
-            del candidates[row.step]
-            self._unvisited_names.discard(row.step)
-            return row.step, row
+        if self._unvisited and (row := self._match(call)) is not None:
+            self._replayed[call.identity, call.digest] = row
+            return self._visit(row)
+        twin = self._replayed.get((call.identity, call.digest))
+        if twin is not None and self.is_replaying and call.is_opaque:
+            self._refuse(twin, f"has run, and Postroom cannot tell it from a call that was added. {_USE_PATCHED}")
         self.refuse_renamed()
         number = self._highest[call.base] + 1
         while (self._name(call.base, number), 0) in self.rows:
             number += 1
         return self._name(call.base, number), None
 
-    def _match(self, call: StepCall, candidates: Iterable[Row]) -> Row | None:
-        changed: list[Row] = []
-        others: list[tuple[Row, Source]] = []
-        for row in candidates:
-            source = source_in(row.source)
-            if not call.has_function_of(source):
-                others.append((row, source))
-            elif call.has_arguments_of(source, row.source):
+    def _match(self, call: StepCall) -> Row | None:
+        namesakes = self._unvisited_steps.get(call.base, {})
+        compared: list[tuple[Row, Likeness]] = []
+        for row in namesakes.values():
+            if (likeness := call.compare(row.source)) is Likeness.SAME:
                 return row
-            else:
-                changed.append(row)
-        unclear: list[Row] = []
-        for row, source in others:
-            if source.location == call.location or (source.identity and not details_in(row.source).findable):
-                unclear.append(row)
-            elif call.has_moved_from(source):
-                if call.has_arguments_of(source, row.source):
-                    return row
-                changed.append(row)
-        self._refuse_any(
-            changed,
-            "has run with other arguments. What can change, such as the time or the rows of a query, belongs in a "
-            "step, and a step must not modify its arguments. "
-            "If the code has changed, give this step the old arguments, or put the change under run.patched",
-        )
-        self._refuse_any(
-            unclear,
-            "has run, and it is unclear whether the function here is the same one. Undo the change, or give the new "
-            "step a name of its own with run.options(name=…)",
-        )
+            compared.append((row, likeness))
+        relatives = {step for name in call.names for step in self._steps_by_function.get(name, ())}
+        for step in sorted(relatives):
+            if step in self._unvisited and step not in namesakes:
+                compared.append((self._unvisited[step], call.compare_other_form(self._unvisited[step].source)))
+        for row, likeness in compared:
+            if likeness in (Likeness.SAME, Likeness.MOVED):
+                return row
+        # A checkpoint that this run has already left behind belongs to a step that was removed.
+        for row, likeness in (each for each in compared if each[0].at > self._position):
+            if likeness is Likeness.OTHER_ARGUMENTS:
+                self._refuse(
+                    row,
+                    "has run with other arguments. What can change, such as the time or the rows of a query, belongs "
+                    "in a step, and a step must not modify its arguments. If the code has changed, give this step "
+                    "the old arguments, or put the change under run.patched",
+                )
+            if likeness is Likeness.UNCLEAR:
+                self._refuse(row, f"has run, and the call here may be the same in another form. {_USE_PATCHED}")
         return None
+
+    @cached_property
+    def _steps_by_function(self) -> dict[str, list[str]]:
+        """The steps that this run had not passed when it first needed this, by the bare names of their functions."""
+        steps = defaultdict(list)
+        for row in self._unvisited.values():
+            if row.source:
+                for name in details_in(row.source).names or [source_in(row.source).path.rpartition(":")[2]]:
+                    steps[name].append(row.step)
+        return steps
 
     def refuse_renamed(self) -> None:
         """Raises FlowChanged if the function of a checkpoint that no call has matched is gone. The operation that is
         about to start could be the same step under a new name."""
         if self._has_checked_functions:
             return
-        for rows in self._unvisited.values():
-            for row in rows.values():
-                source = source_in(row.source)
-                was_findable = bool(source.path) or details_in(row.source).findable
-                if was_findable and not exists(source.location):
-                    self._refuse_any(
-                        [row],
-                        f"has run, and there is no function {source.location} any more. Give it this name again "
-                        f"until the flows that have run it have ended, or call it with "
-                        f"run.options(name={self._parse(row.step)[0]!r}), and requeue this flow",
-                    )
+        for row in self._unvisited.values():
+            source = source_in(row.source)
+            if (source.path or details_in(row.source).findable) and not exists(source.location):
+                self._refuse(
+                    row,
+                    f"has run, and there is no function {source.location} any more. Give it this name again until "
+                    f"the flows that have run it have ended, or call it with "
+                    f"run.options(name={self._parse(row.step)[0]!r}), and requeue this flow",
+                )
         self._has_checked_functions = True
-
-    def _refuse_any(self, rows: Sequence[Row], why: str) -> None:
-        if rows:
-            raise FlowChanged(f"{self._label} cannot go on: step {rows[0].step!r} {why}")
 
     def occurrence(self, call: StepCall) -> int:
         """Returns how many checkpoints a call's function has. It stays the same until the call has one too."""

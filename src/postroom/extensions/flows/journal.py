@@ -109,8 +109,7 @@ class Journal:
         unwritten, self._unwritten = self._unwritten, []
         for each in unwritten:
             self.checkpoint(each, StepState.DONE, "", b"true")
-        # The times put the checkpoints in order, even if the clocks of two machines differ.
-        row = Row(name, 0, state, source, body, max(time.time(), self.history.latest + 0.001))
+        row = Row(name, 0, state, source, body, self.history.next_time())
         while not self._results.add_step(self.id, self._stored.version, row):
             self.refresh()
             if (found := self._results.one(self.id, name)) is not None:
@@ -126,7 +125,7 @@ class Journal:
         return self._noted(self._results.one(self.id, row.step) or row)
 
     def _noted(self, row: Row) -> Row:
-        self.history.add(row)
+        self.history.store(row)
         self._attempt.checkpointed = True
         return row
 
@@ -193,9 +192,9 @@ class Journal:
         self.store.arm(self.id, self._stored)
         raise LeaveFunction(None)
 
-    def end(self, result: bytes, keep_until: float) -> None:
+    def end(self, result: bytes | None, keep_until: float) -> None:
         """Stores the flow's result, which is kept at least until the time ``keep_until``, and deletes its
-        checkpoints. Raises LeaveFunction if it was cancelled."""
+        checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
         kept = max(self._definition.keep_results, keep_until - self._attempt.clock())
         self._continue(Returns(self._lease, result), kept)
         self._conclude(self._stored)

@@ -91,10 +91,10 @@ class Amends(Struct, frozen=True):
 
 
 class Returns(Struct, frozen=True):
-    """The function has returned this JSON, or has ended with EventCancelled."""
+    """The function has returned this JSON. It is None if EventCancelled has been raised in the function."""
 
     lease: str
-    result: bytes
+    result: bytes | None
 
 
 class Cancel(Struct, frozen=True):
@@ -255,7 +255,7 @@ def _continued(stored: Stored, arrived: Suspends | Restarts | Amends | Returns) 
         discarded = [(name, item) for name, item in record.discarded if item > arrived.taken.get(name, 0)]
         changes = {"event": arrived.event, "turn": record.turn + 1, "taken": arrived.taken, "discarded": discarded}
         return _suspended(stored, Suspension(), **changes), Action.ARM
-    if record.cancellation:
+    if arrived.result is None:
         return Stored(FlowState.CANCELLED, stored.runner), Action.REPORT
     return Stored(FlowState.DONE, stored.runner, result=arrived.result), Action.REPORT
 

@@ -12,6 +12,9 @@ from postroom.wire.message import Message
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
 
+WAIT: Final = "wait_for "
+"""The prefix of the checkpoint of a wait."""
+
 SUSPENDED: Final = (FlowState.WAITING, FlowState.SLEEPING)
 
 
@@ -106,5 +109,5 @@ def stored_in(row: Row) -> Stored:
 
 def taken_in(row: Row) -> Taken | None:
     """Returns the notification that a checkpoint names, if it is that of a wait."""
-    is_wait = row.state == StepState.DONE and not row.source and row.step.startswith("wait_for ")
+    is_wait = row.state == StepState.DONE and not row.source and row.step.startswith(WAIT)
     return msgspec.json.decode(row.body, type=Taken | None) if is_wait else None

@@ -48,6 +48,11 @@ class _Operations:
         with self._execution:
             return self._execution.patched(name)
 
+    def _payload(self, queue: Queue[Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Sequence[Any]:
+        if len(args) != 1 or kwargs:
+            self._execution.refuse(f"must give a step on queue {queue.name!r} one payload: run.step(QUEUE, payload)")
+        return args
+
     def _each(self, function: Any, values: list[Any], once: bool, return_exceptions: bool) -> list[Any]:
         execution = self._execution
         if isinstance(function, Queue):
@@ -90,7 +95,7 @@ class Run(_Operations):
         Raises StepFailed if the step has used up ``max_attempts``, or has raised ``Bury``.
         """
         if isinstance(function, Queue):
-            return self.each(function, args)[0]
+            return self.each(function, self._payload(function, args, kwargs))[0]
         return self._inline(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -204,7 +209,7 @@ class AsyncRun(_Operations):
     async def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """See ``Run.step``."""
         if isinstance(function, Queue):
-            return (await self.each(function, args))[0]
+            return (await self.each(function, self._payload(function, args, kwargs)))[0]
         return await self._inline(function, args, kwargs, once=False)
 
     async def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

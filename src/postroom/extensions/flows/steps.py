@@ -4,13 +4,13 @@ Such an event names its step in a header, and its worker's result is stored as a
 process that stores the last item wakes the flow.
 """
 
+import inspect
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
 from msgspec import UNSET, Struct, structs
 
 from postroom.brokers.base import SweepAction
@@ -23,7 +23,6 @@ from postroom.queues.queue import Queue
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
-from postroom.wire.codec import BadBody
 from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply
 
@@ -31,12 +30,23 @@ from .calling import call_in_thread, call_step, idempotent
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, in_transaction
 from .failure import FAILURES, Failure, failure_of, is_last
-from .functions import as_json, check, function_at, is_async, location_of, name_of, reference, result_type, typed
+from .functions import (
+    as_json,
+    check,
+    function_at,
+    is_async,
+    location_of,
+    name_of,
+    reference,
+    result_type,
+    result_type_of_worker,
+    typed,
+)
 from .messages import Call
 from .signals import has_flow
 from .step_key import StepKey, item_id, step_key_in
 from .store import FlowStore
-from .values import ANY, ValueType, encoded, in_order, shape_of, with_attributes
+from .values import ANY, encoded, in_order, shape_of
 
 log = logging.getLogger("postroom")
 
@@ -44,11 +54,12 @@ MAX_ITEMS: Final = 100_000
 
 
 class Items(Struct):
-    """The items of a parallel step. ``base``, ``identity`` and ``arguments`` are those of its ``StepCall``, and
-    ``decoders`` turn the results' JSON and shapes into values."""
+    """The items of a parallel step. ``base``, ``identity``, ``functions`` and ``arguments`` are those of its
+    ``StepCall``, and ``decoders`` turn the results' JSON and shapes into values."""
 
     base: str
     identity: str
+    functions: list[Callable[..., Any]]
     arguments: Any
     queue: Queue[Any]
     payloads: list[Any]
@@ -95,27 +106,9 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
         raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
-    decode = partial(_decode_from_queue, _result_type_of(queue))
-    return Items(queue.name, "queue", payloads, queue, payloads, [decode] * len(payloads), options)
-
-
-def _result_type_of(queue: Queue[Any]) -> ValueType:
     assignment = registry.assignment(queue.name)
-    if assignment is None:
-        return ANY
-    try:
-        worker = getattr(assignment.target, "function", None) or getattr(assignment.target, "consume", None)
-        return result_type(worker or assignment.target)
-    except DeclarationError:
-        return ANY
-
-
-def _decode_from_queue(kind: ValueType, body: bytes, shape: str) -> Any:
-    data = msgspec.json.decode(body)
-    try:
-        return data if kind is ANY else with_attributes(data, kind.decode(body, ""))
-    except BadBody:  # nothing has checked that worker's annotation
-        return data
+    decode = (ANY if assignment is None else result_type_of_worker(assignment.target)).decode
+    return Items(queue.name, "queue", [], payloads, queue, payloads, [decode] * len(payloads), options)
 
 
 def of_function(
@@ -137,7 +130,7 @@ def of_calls(
     for function in functions:
         check(function, definition.is_async, once)
     calls = [partial(function) for function in functions]
-    arguments = [(name_of(call.func), call.args, call.keywords) for call in calls]
+    arguments = [(location_of(call.func), call.args, call.keywords) for call in calls]
     return _of_calls(definition, "all", "all", arguments, calls, once, options)
 
 
@@ -158,7 +151,7 @@ def _of_calls(
             )
     payloads = [Call(paths[call.func], list(call.args), call.keywords, once) for call in calls]
     decoders = [result_type(call.func).decode for call in calls]
-    return Items(base, identity, arguments, definition.steps, payloads, decoders, options)
+    return Items(base, identity, list(paths), arguments, definition.steps, payloads, decoders, options)
 
 
 def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
@@ -230,6 +223,9 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
                 once = partial(_once, definition, attempt, function, act)
                 return Finished(*await call_step(attempt, partial(call_in_thread, once), limit))
             value = await call_step(attempt, act if is_async(function) else partial(call_in_thread, act), limit)
+            if inspect.isawaitable(value):  # it is an async function behind a decorator
+                awaitable = value
+                value = await call_step(attempt, lambda: awaitable, limit)
         return Finished(*result_type(function).encode(value, definition.steps.max_bytes))
     except FAILURES as error:
         return _failed(definition, attempt, call, error)

@@ -7,14 +7,19 @@ values that JSON would turn into others, such as a ``datetime``, a set or an int
 from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import lru_cache
 from pkgutil import resolve_name
-from typing import Any, Final
+from types import UnionType
+from typing import Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 import msgspec
+from msgspec.inspect import type_info
 
 from postroom.wire.codec import BadBody, Codec, has_nan, is_pydantic, mentions_pydantic, name_of, with_models
 from postroom.wire.reply import WrongReply
+
+from .fingerprint import fields_of
 
 _SCALARS: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (datetime, date, time, timedelta, Decimal, UUID, bytes, int, float)
@@ -32,6 +37,34 @@ class SortedSet(set[Any]):
         return iter(in_order(set.__iter__(self)))
 
 
+class SortedFrozenSet(frozenset[Any]):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(in_order(frozenset.__iter__(self)))
+
+
+def with_sorted_sets(value: Any) -> Any:
+    """Returns a decoded value whose sets, at any depth, iterate in a fixed order. Sets of integers already do."""
+    if isinstance(value, set | frozenset):
+        is_ordered = all(type(item) is int for item in value)
+        return value if is_ordered else (SortedSet if isinstance(value, set) else SortedFrozenSet)(value)
+    if isinstance(value, list):
+        value[:] = map(with_sorted_sets, value)
+    elif isinstance(value, dict):
+        value.update({key: with_sorted_sets(item) for key, item in value.items()})
+    elif type(value) is tuple:
+        return tuple(map(with_sorted_sets, value))
+    elif not isinstance(value, tuple):
+        assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+        for name, field in fields_of(value).items():
+            assign(value, name, with_sorted_sets(field))
+    return value
+
+
+@lru_cache(1000)
+def may_contain_sets(annotation: Any) -> bool:
+    return mentions_pydantic(annotation) or "SetType(" in repr(type_info(annotation))
+
+
 def in_order(items: Iterator[Any]) -> list[Any]:
     listed = list(items)
     try:
@@ -45,7 +78,7 @@ class ValueType:
 
     def __init__(self, annotation: Any) -> None:
         self.annotation = annotation
-        self._is_vague = annotation in _VAGUE
+        self._is_vague = _is_vague(annotation)
         self._decode: Callable[[bytes], Any]
         if mentions_pydantic(annotation):
             self._decode = Codec(annotation).decode
@@ -54,6 +87,7 @@ class ValueType:
         else:
             Codec(Any if annotation is object else annotation)
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_nested_model).decode
+        self._has_sets = may_contain_sets(annotation)
 
     def encode(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
         """Returns the JSON of a value and its shape. Raises WrongReply unless ``decode`` will accept them."""
@@ -65,7 +99,9 @@ class ValueType:
         else:
             shape = "SafeString" if shape_of(value if isinstance(value, str) else None) else None
         try:
-            self.decode(body, "")
+            decoded = self.decode(body, "")
+            if get_args(self.annotation) and mentions_pydantic(self.annotation):
+                _check_classes(value, decoded)
         except BadBody as error:
             raise WrongReply(f"its result does not fit the annotation {name_of(self.annotation)}: {error}") from error
         return body, "" if shape is None else msgspec.json.encode(shape).decode()
@@ -80,7 +116,42 @@ class ValueType:
             value = self._decode(body)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BadBody(str(error)) from error
-        return SortedSet(value) if type(value) is set else value
+        return with_sorted_sets(value) if self._has_sets else value
+
+
+class UncheckedType(ValueType):
+    """The result of a partial, a callable object or another queue's worker. It is plain JSON, whatever the annotation
+    says. Where that fits, objects also get the attributes of its classes."""
+
+    def __init__(self, annotated: ValueType) -> None:
+        super().__init__(Any)
+        self._annotated = annotated
+
+    def decode(self, body: bytes, shape: str) -> Any:
+        data = super().decode(body, shape)
+        try:
+            return data if self._annotated is ANY else with_attributes(data, self._annotated.decode(body, ""))
+        except BadBody:
+            return data
+
+
+def _is_vague(annotation: Any) -> bool:
+    """Returns whether an annotation leaves the values open, as ``dict[str, Any]`` and ``list | None`` do."""
+    inside = [each for each in get_args(annotation) if each not in (str, type(None))]
+    is_container = get_origin(annotation) in (dict, list, Union, UnionType)
+    return annotation in _VAGUE or (is_container and bool(inside) and all(map(_is_vague, inside)))
+
+
+def _check_classes(value: Any, decoded: Any) -> None:
+    """Raises BadBody if a union has turned a model into another one with the same fields."""
+    if isinstance(value, list | tuple) and isinstance(decoded, list | tuple):
+        for pair in zip(value, decoded, strict=False):
+            _check_classes(*pair)
+    elif isinstance(value, dict) and isinstance(decoded, dict):
+        _check_classes(list(value.values()), list(decoded.values()))
+    elif is_pydantic(type(value)) and not isinstance(value, type(decoded)):
+        names = f"{type(value).__name__} would be read as {type(decoded).__name__}"
+        raise BadBody(f"{names}: give each of them a Literal field that tells them apart")
 
 
 def encoded(value: Any, max_bytes: int) -> bytes:
@@ -111,6 +182,8 @@ _encode: Final = msgspec.json.Encoder(enc_hook=_to_json).encode
 def _nested_model(kind: Any, data: Any) -> Any:
     """Decodes a pydantic model that is a field of a dataclass or a struct."""
     if not is_pydantic(kind):
+        if isinstance(data, kind):
+            return data
         raise ValueError(f"{name_of(kind)} cannot be read from JSON")
     return Codec(kind).decode(msgspec.json.encode(data))
 
@@ -130,7 +203,7 @@ def shape_of(value: Any) -> Any:
         inside = _shapes(iter(value.values()))
         return {"keys": keys, "values": inside} if keys or inside else None
     if isinstance(value, set | frozenset):
-        return {"set": _shapes(set.__iter__(value) if isinstance(value, set) else iter(value))}
+        return {"set": _shapes(set.__iter__(value) if isinstance(value, set) else frozenset.__iter__(value))}
     if isinstance(value, list | tuple):
         return {"list": inside} if (inside := _shapes(iter(value))) else None
     if f"{kind.__module__}:{kind.__qualname__}" == _SAFE_STRING:
@@ -163,26 +236,23 @@ def restored(data: Any, shape: Any) -> Any:
         case {"set": inside}:
             items = restored(data, {"list": inside})
             try:
-                return SortedSet(tuple(item) if isinstance(item, list) else item for item in items)
+                return with_sorted_sets({tuple(item) if isinstance(item, list) else item for item in items})
             except TypeError:  # they were objects with fields
                 return items
     return data
 
 
 class TypedDictionary(dict[str, Any]):
-    """The result of a worker in another queue, if its annotation is a class with fields. It is the JSON object that
-    such a step has always returned, and also stands in for the instance: its attributes, its class and its
-    equality."""
+    """A JSON object that also stands in for an instance of a class with fields. It has the instance's class, is equal
+    to it, and has those of its attributes that a dict does not have itself."""
 
     def __init__(self, data: dict[str, Any], instance: Any) -> None:
         super().__init__(data)
         self._instance = instance
 
-    def __getattribute__(self, name: str) -> Any:
-        instance = dict.__getattribute__(self, "__dict__").get("_instance")
-        if instance is not None and (name == "__class__" or (name in self and hasattr(instance, name))):
-            return getattr(instance, name)  # even a field such as ``items``
-        return dict.__getattribute__(self, name)
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._instance)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

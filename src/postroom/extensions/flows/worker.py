@@ -49,8 +49,10 @@ async def run_async_flow(definition: Definition, function: Callable[[AsyncRun], 
             returned = await function(AsyncRun(execution))
         except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
             error = raised
-        if execution.has_left or isinstance(error, asyncio.CancelledError | SystemExit):
+        if execution.has_left:
             execution.conclude(returned, error)  # this stores nothing
+        if isinstance(error, asyncio.CancelledError | SystemExit):
+            raise error
         await call_in_thread(partial(execution.conclude, returned, error))
     except Ended as ended:
         return ended.result

@@ -1,0 +1,122 @@
+"""A call of a step in a replay, and whether a stored checkpoint describes the same call."""
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from functools import cached_property, lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from .fingerprint import (
+    OPAQUE,
+    Details,
+    Source,
+    call_digest_of,
+    details_in,
+    field_hashes,
+    first_version_digest_of,
+    same_fields,
+    source_in,
+)
+from .functions import LAMBDA, exists, identity_of, names_in
+
+NAMED: Final = "="
+"""The prefix of the identity of a step that has a name of its own."""
+
+_is_findable: Final = lru_cache(1000)(exists)
+
+
+class Likeness(Enum):
+    """How a checkpoint relates to a call."""
+
+    SAME = auto()
+    MOVED = auto()
+    """It is the same call of a function that has moved to another module."""
+    OTHER_ARGUMENTS = auto()
+    UNCLEAR = auto()
+    """It may be the same work, so the call must not run."""
+    UNRELATED = auto()
+
+
+class StepCall:
+    """A call of a step. ``base`` begins the name of its checkpoint, and ``name`` is that of ``Run.options``.
+    ``parallel`` is the identity of a step whose items are events. Otherwise ``functions`` has the one that is called.
+    ``old_arguments`` returns what an earlier version has hashed for the call."""
+
+    def __init__(
+        self,
+        base: str,
+        name: str | None,
+        functions: Sequence[Callable[..., Any]],
+        arguments: Any,
+        old_arguments: Callable[[], Any],
+        parallel: str = "",
+    ) -> None:
+        self.base = name or base
+        self._function = "" if parallel else identity_of(functions[0])
+        self.identity = (parallel or self._function) if name is None else NAMED + name
+        self.location = self.identity.partition(" ")[0]
+        self.digest = call_digest_of(arguments)
+        self._functions = functions
+        self._arguments = arguments
+        self._old_arguments = old_arguments
+
+    @cached_property
+    def fields(self) -> dict[str, str]:
+        return field_hashes(self._arguments)
+
+    @cached_property
+    def names(self) -> list[str]:
+        """The bare names of the functions that the step calls."""
+        return sorted({name for function in self._functions for name in names_in(function)})
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether different work can have this description, because an object or a closure is involved."""
+        return " " in self._function or "<" in self._function or OPAQUE in self.fields
+
+    def source(self, seed: str = "", children: str = "") -> Source:
+        """Returns the description to store. Call it before the step runs, which may change its arguments."""
+        findable = ":" in self.location and _is_findable(self.location)
+        details = Details(self.fields, self._function, self.names, findable, seed, children)
+        path = self.location if findable and "<" not in self.location else ""
+        return Source(path, self.digest, self.identity, "", msgspec.json.encode(details).decode())
+
+    def compare(self, text: str) -> Likeness:
+        """Compares the call with the source of a checkpoint whose name begins with its ``base``."""
+        source = source_in(text)
+        if self._has_function_of(source):
+            return Likeness.SAME if self._has_arguments_of(source, text) else Likeness.OTHER_ARGUMENTS
+        if source.location.startswith(NAMED):
+            return Likeness.SAME if self._has_arguments_of(source, text) else Likeness.UNCLEAR
+        if source.location == self.location or (source.identity and not details_in(text).findable):
+            return Likeness.UNCLEAR
+        before = (source.identity or source.path).partition(":")[2]
+        now = (self.location if source.identity is None else self.identity).partition(":")[2]
+        if before == now and not exists(source.location):
+            return Likeness.MOVED if self._has_arguments_of(source, text) else Likeness.OTHER_ARGUMENTS
+        return Likeness.UNRELATED
+
+    def compare_other_form(self, text: str) -> Likeness:
+        """Compares the call with a checkpoint that has another name, but calls a function of one of its ``names``."""
+        source = source_in(text)
+        function = source.path if source.identity is None else details_in(text).function
+        if not function or not self._function or (LAMBDA in function) != (LAMBDA in self._function):
+            return Likeness.UNCLEAR
+        if function != self._function or not self._has_arguments_of(source, text):
+            return Likeness.UNRELATED
+        return Likeness.UNCLEAR if self.is_opaque else Likeness.SAME
+
+    def _has_function_of(self, source: Source) -> bool:
+        if self.identity.startswith(NAMED):
+            return True
+        if source.identity is None:  # it is known by its name and position alone, unless it has a path
+            return source.path in ("", self.location) or ":" not in self.location
+        return source.identity == self.identity
+
+    def _has_arguments_of(self, source: Source, text: str) -> bool:
+        if source.identity is None:
+            return source.digest == first_version_digest_of(self._old_arguments())
+        if self.digest and self.digest == source.digest:
+            return True
+        return same_fields(details_in(text).fields, self.fields)
