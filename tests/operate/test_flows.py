@@ -3,16 +3,16 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
-from postroom.extensions.flows.waiting import Waiting
 
 from postroom import Bury, Run, StepFailed, flow, notify_flow, queue_json_publish
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import PostroomError
-from postroom.extensions.results.results import results_beside
-from postroom.extensions.results.states import FlowState, StepState
+from postroom.extensions.flows.machine import Buried, Delivered, Suspends
+from postroom.extensions.flows.record import Suspension
+from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.results.states import StepState
 from postroom.operate import flows
 from postroom.operate.flow_details import Step, look
 from postroom.operate.flows import Flow
@@ -74,7 +74,8 @@ def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
     notify_flow("shop", event, "paid")
     postroom.drain()
     told = steps(event)
-    assert set(told) == {"pay", "notification paid", "wait_for seen", "sleep", "pack"}
+    assert set(told) == {"pay", "notification paid", "wait_for seen", "sleep", "pack", "wait_for <b>"}
+    assert (told["wait_for <b>"].state, told["wait_for <b>"].until) == ("begun", None)
     assert told["pay"].result == '"a is paid"'
     assert (told["wait_for seen"].state, told["wait_for seen"].error) == ("failed", "TimeoutError")
     parts = told["pack"]
@@ -132,16 +133,17 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
 
 
 def write_flows(to: Broker) -> None:
-    """Three that wait, one that sleeps, and a dead one."""
+    """Stores three flows that wait, one that sleeps, and a dead one. A drain would not leave them in these states."""
     to.declare("shop")
-    its = results_beside(to, "shop")
-    assert its is not None
-    for number in range(1, 4):
-        waiting = Waiting("shop", Message(f"order-{number}", b"1", {}, 1.0), "parse")
-        its.set_own(f"order-{number}", FlowState.WAITING, "", msgspec.json.encode(waiting))
-    its.set_own("order-s", FlowState.SLEEPING, "", b"5e9")
-    its.set_own("order-d", FlowState.RUNNING, "", b"null")
-    its.change_own("order-d", FlowState.RUNNING, FlowState.DEAD, b'"no \\u001b money"', 60)
-    its.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
+    store, parsing = FlowStore("shop", to), Suspends("lease", Suspension("parse", 1000))
+    inputs = {
+        **dict.fromkeys(("order-1", "order-2", "order-3"), parsing),
+        "order-s": Suspends("lease", Suspension("sleep", until=5e9)),
+        "order-d": Buried(Message("order-d", b"1", {}, 1.0), "no \x1b money"),
+    }
+    for name, arrived in inputs.items():
+        running, _ = store.apply(name, None, Delivered("shop", Message(name, b"1", {}, 1.0), "lease"))
+        store.apply(name, running, arrived)
+    store.results.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
     for item in range(1, 18):
-        its.add("order-1", "parse", item, StepState.DONE, "", b"1")
+        store.results.add("order-1", "parse", item, StepState.DONE, "", b"1")

@@ -61,7 +61,8 @@ def test_what_was_kept_long_enough_is_deleted(broker: Broker, queue: str, monkey
     its.add("never begun", "?paid", 2, StepState.DONE, "", b"1", kept=60)
     monkeypatch.setattr(results, "_cleaned", {})
     its.clean()
-    assert [len(its.of(event)) for event in ("ended", "alive", "never begun")] == [0, 2, 1]
+    left = [(its.one(event) is not None, len(its.steps_of(event))) for event in ("ended", "alive", "never begun")]
+    assert left == [(False, 0), (True, 1), (False, 1)]
 
 
 def test_a_burial_that_is_reported_late_keeps_a_newer_result(broker: Broker, queue: str) -> None:

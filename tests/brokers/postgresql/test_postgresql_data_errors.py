@@ -68,4 +68,4 @@ def test_a_result_that_is_refused_fails_alone(latin1: Site, queue: str) -> None:
     with pytest.raises(Refused, match="cannot keep this text"):
         added.pop(10).result()
     assert all(each.result() for each in added)
-    assert len(results.of("flow")) == 19
+    assert len(results.steps_of("flow")) == 19

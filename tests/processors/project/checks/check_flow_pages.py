@@ -85,12 +85,14 @@ def test_who_may_not_change_or_see_payloads(staff: Client, root: Client, postroo
         assert "secret" not in text(staff, path)
 
 
-def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, parcel: str) -> None:
+def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, parcel: str) -> None:
     assert "1 waiting flow<" in text(root, "/queues/")
     assert "1 waiting flow<" in text(root, "/queues/queue/parcels/")
     answer = root.post(PAGE, {"flow": parcel, "do": "cancel"}, follow=True).content.decode()
     assert "It is cancelled." in answer
-    assert "Cancelled<" in answer
+    assert "compensation" in answer
+    postroom.drain()
+    assert "Cancelled<" in text(root, f"{PAGE}parcel/7%268")
     assert "has gone on meanwhile" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
     assert "No flow has begun" in text(root, "/queues/queue/parcels/flows/")
     assert "There is no flow" in text(root, f"{PAGE}nobody")
