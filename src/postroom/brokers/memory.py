@@ -205,7 +205,8 @@ class MemoryBroker(Broker):
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
         with self.lock:
-            asked = [session.ask(question) for session in self.sessions]
+            # An inline consumer cannot answer its own worker, which has its thread.
+            asked = [each.ask(question) for each in self.sessions if each.thread != threading.get_ident()]
         until = time.monotonic() + seconds
         for number, answer in enumerate(asked):
             with contextlib.suppress(TimeoutError):
@@ -379,12 +380,14 @@ class Subscription(Struct):
 
 
 class MemorySession(Session):
-    """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag."""
+    """A consumer's session with a ``MemoryBroker``. ``held`` has its events, by queue and delivery tag, and
+    ``thread`` runs its loop."""
 
     _tags = count(1)  # of all sessions, so that settling an event late finds nothing
 
     def __init__(self, broker: MemoryBroker, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         self.held: defaultdict[str, dict[int, QueuedEvent]] = defaultdict(dict)
+        self.thread: int | None = None
         self._broker = broker
         self._loop = loop
         self._listener = listener
@@ -393,6 +396,7 @@ class MemorySession(Session):
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
+        self.thread = threading.get_ident()
         with self._broker.lock:
             self._broker.sessions.append(self)
         self.wake()
