@@ -134,7 +134,7 @@ class FlowStore:
         event, tokens = record.event, iter([token])
         if event is None:  # an earlier version has put the flow to sleep, and its event is delayed
             if record.cancellation:
-                self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
+                self.make_due(flow)
             return
 
         def wake_up() -> list[Message]:
@@ -142,6 +142,10 @@ class FlowStore:
             return [Message(event.id, event.body, headers, event.published)]
 
         self.publish(self.queue, wake_up, delay)
+
+    def make_due(self, flow: str) -> None:
+        """Makes a flow's delayed event ready. That replaces a wake-up if an earlier version has stored no event."""
+        self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
         """Publishes at once, and past the application's middleware, which has already seen the flow's event."""
