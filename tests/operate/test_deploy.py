@@ -130,6 +130,13 @@ def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
         assert not one & other
 
 
+def test_a_dedicated_flow_has_one_consumer_for_its_three_queues(local: Project) -> None:
+    (local.folder / "shop" / "workers.py").write_text(
+        "from postroom import flow\n@flow('trips', dedicated=True)\ndef book(run): ...\n"
+    )
+    assert "programs=postroom-shop-queue@trips\n" in local.ok("deploy", "supervisor")
+
+
 def test_small_queues_share_a_consumer_and_an_executor(local: Project, supervisor: None) -> None:
     """Where events may take long it has an executor for itself; a dedicated one a consumer too. Each runs once."""
     add_queue(local, "cups")

@@ -95,7 +95,9 @@ def plan(app: str, user: str | None = None, name: str | None = None) -> Plan:
     Raises DeclarationError if no queue has a worker, and SettingsError if the settings do not fit into files."""
     module = load(app)
     current = settings()
-    assignments = registry.assignments()
+    # The consumer of a flow's queue also serves its companions.
+    companions = {name for assignment in registry.assignments().values() for name in assignment.companions}
+    assignments = {queue: each for queue, each in registry.assignments().items() if queue not in companions}
     dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
     if not assignments:
         raise DeclarationError(f"there is nothing to deploy: no queue of {app} has a worker")
