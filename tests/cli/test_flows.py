@@ -1,10 +1,14 @@
 """``postroom flows``, and how ``queues`` and ``check`` count them."""
 
 import json
+from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
+from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
 from postroom.cli.main import main
+from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from tests.operate.test_flows import write_flows
@@ -52,3 +56,54 @@ def test_a_queue_with_flows_that_wait_does_not_look_empty(capsys: pytest.Capture
     assert json.loads(printed(capsys, "queues", "--json"))["queues"][0]["waiting_flows"] == 3
     main(["check", "queues", "shop"])
     assert "; 3 waiting flows [" in capsys.readouterr().out
+
+
+@pytest.fixture
+def charged(postroom: Room) -> Iterator[list[int]]:
+    """The turns in which the flow ``plan-1`` of ``plans`` has charged. It waits in its second turn."""
+    previous, turns = runtime.swap(runtime.current().copy()), []
+
+    def charge(turn: int) -> None:
+        turns.append(turn)
+
+    @flow("plans")
+    def subscribe(run: Run, turn: int) -> None:
+        run.step(partial(charge, turn))
+        run.wait_for_any("renewed", "upgraded", timeout=3600)
+        run.restart(turn + 1)
+
+    notify_flow("plans", queue_json_publish("plans", 0, event_id="plan-1"), "renewed")
+    postroom.drain(timeouts=False)
+    yield turns
+    runtime.swap(previous)
+
+
+def test_a_flow_is_rewound_to_a_step_as_it_is_shown(
+    postroom: Room, charged: list[int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    shown = printed(capsys, "flows", "plans", "plan-1")
+    assert "waits for  notification renewed or upgraded, until 2" in shown
+    assert "restarts   1" in shown
+    (line,) = [line for line in shown.splitlines() if ".charge: null" in line]
+    step = line.split()[0]
+    assert printed(capsys, "flows", "plans", "plan-1", "--rewind", step) == "plan-1 runs again from step partial@1\n"
+    assert "now        about to continue" in printed(capsys, "flows", "plans", "plan-1")
+    postroom.drain(timeouts=False)
+    assert charged == [0, 1, 1]
+    assert main(["flows", "plans", "plan-1", "--rewind", "partial"]) == 1
+    assert "partial@1" in capsys.readouterr().err
+    assert main(["flows", "plans", "--rewind", step]) == 1
+    assert "is for one flow" in capsys.readouterr().err
+
+
+def test_a_cancelled_flow_says_so(charged: list[int], capsys: pytest.CaptureFixture[str]) -> None:
+    cancel_event("plans", "plan-1")
+    for words in (["plans"], ["plans", "plan-1"]):
+        shown = printed(capsys, "flows", *words)
+        assert "cancelled, and has yet to compensate" in shown
+        assert "until" not in shown
+
+
+def test_timers_are_not_retries(charged: list[int], capsys: pytest.CaptureFixture[str]) -> None:
+    assert printed(capsys, "queues", "plans.signals").rstrip().endswith("delayed: timers")
+    assert printed(capsys, "retry", "plans.signals", "--all").startswith("0 events")

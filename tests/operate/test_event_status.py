@@ -85,6 +85,38 @@ def test_results_are_kept(postroom: Room) -> None:
 _seen: list[EventStatus] = []
 
 
+def test_an_id_with_a_kept_result_is_published_again(postroom: Room) -> None:
+    seen = []
+
+    @assign_queue("reports", keep_results=60)
+    def report(number: int) -> int:
+        seen.append(event_status("reports", "report-1").state)
+        if number == 13:
+            raise Bury("no luck")
+        return number
+
+    for number, state, result in ((1, "done", 1), (2, "done", 2), (13, "dead", None), (3, "done", 3)):
+        queue_json_publish("reports", number, event_id="report-1")
+        assert event_status("reports", "report-1") == EventStatus("ready")
+        postroom.drain()
+        status = event_status("reports", "report-1")
+        assert (status.state, status.result) == (state, result)
+    assert seen == ["running"] * 4
+    assert broker().figures("reports").dead == 1  # it is older than the result
+
+
+def test_an_ended_flow_ignores_its_id_if_it_is_published_again(postroom: Room) -> None:
+    @flow("reports")
+    def report(run: Run, number: int) -> int:
+        return number
+
+    for number in (1, 2):
+        queue_json_publish("reports", number, event_id="report-1")
+        assert event_status("reports", "report-1").state == ("ready" if number == 1 else "done")
+        postroom.drain()
+        assert event_status("reports", "report-1") == EventStatus("done", result=1)
+
+
 def look(page: int) -> None:
     _seen.append(event_status("books", "7"))
 

@@ -72,7 +72,7 @@ def _list(broker: Broker, args: Any) -> None:
         for flow in listed:
             print(json_line(flow))
         return
-    rows = [[safe(flow.id), flow.state, span(flow.age), flows.what(flow)] for flow in listed]
+    rows = [[safe(flow.id), flow.state, span(flow.age), flows.summary(flow)] for flow in listed]
     shown = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
     print(shown or f"no flow of {args.name} has begun and not ended")
     for state, number in flows.counts(broker, [args.name]).get(args.name, {}).items():
@@ -95,7 +95,12 @@ def _show(broker: Broker, args: Any) -> None:
         since = f" for {span(flow.age)}, since {moment(flow.since)}"
     lines = [f"id         {safe(flow.id)}", f"state      {flow.state}{since}"]
     if what := flow_details.where(its.event) if its.event else flows.what(flow):
-        lines.append(f"{LABELS.get(flow.state, ''):9}  {what}")
+        label = "now" if what == flows.RESUMING else LABELS.get(flow.state, "")
+        lines.append(f"{label:9}  {what}")
+    if flow.cancelling:
+        lines.append(f"{'':9}  it is {flows.CANCELLING}")
+    if flow.turn:
+        lines.append(f"restarts   {flow.turn:,}")
     if its.steps:
         lines += ["", table(("STEP", "ENDED", ""), [_row(step) for step in its.steps], fit=True)]
     for step in its.steps:
@@ -107,4 +112,5 @@ def _show(broker: Broker, args: Any) -> None:
 
 
 def _row(step: Step) -> list[str]:
-    return [safe(step.name), UNKNOWN if step.state == "begun" else moment(step.at), flow_details.outcome(step)]
+    ended = UNKNOWN if step.state in ("begun", "cancelled") else moment(step.at)
+    return [safe(step.name), ended, ": ".join(filter(None, (safe(step.function), flow_details.outcome(step))))]

@@ -9,6 +9,7 @@ from msgspec import structs
 from postroom.brokers.base import Broker, is_stream
 from postroom.errors import BrokerError
 from postroom.operate.figures import of_listed
+from postroom.operate.flows import signalled_by
 from postroom.operate.formatting import UNKNOWN, count, counted, first_line, per_second, span
 from postroom.operate.listing import ListedQueue, Listing, listing, with_flows
 from postroom.operate.outbox import look
@@ -119,13 +120,15 @@ def _row(state: ListedQueue) -> list[str]:
 
 
 def _remark(state: ListedQueue) -> str:
-    """Returns the last column: problems from the check ``worker`` that no other column shows, and waiting flows."""
+    """Returns the last column: problems from the check ``worker`` that no other column shows, waiting flows, and
+    what the delayed events of a flow's signals are."""
     (status,) = judged(state, [working], declared_bounds(state.queue))
     remark = REMARKS.get(status.state, "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
     if status.state is CheckState.LONG_RUNNING and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
-    return ", ".join(filter(None, (remark, flows)))
+    timers = "delayed: timers" if signalled_by(state.queue) and state.figures and state.figures.delayed else ""
+    return ", ".join(filter(None, (remark, flows, timers)))
 
 
 def _waiting(outbox: Waiting | None) -> str:

@@ -71,6 +71,8 @@ def _status(queue: str, event_id: str) -> EventStatus:
         return ended
     # A dead letter may have been requeued, and the id may have been published again since its result was stored.
     found = _in_broker(queue, event_id)
+    if found is not None and found.state == "delayed" and row is not None and row.state == FlowState.DEAD:
+        found = None  # it is the timer of a sleep that was cancelled or rewound
     if found is not None and found.state == "dead" and ended is not None and ended.state == "done":
         found = None if _died(queue, event_id) < (row.at if row else 0.0) else found
     found = found or _latest_outcome(queue, event_id)  # again: it may have ended meanwhile
@@ -113,7 +115,7 @@ def _of_flow(queue: str, event_id: str, row: Row) -> EventStatus:
     suspension = record.suspension
     if row.state == FlowState.DEAD:
         return EventStatus("dead", error=record.reason)
-    if record.lease and suspension.operation in ("", record.cancelled_at):
+    if record.can_resume:
         return EventStatus("ready")
     if row.state == FlowState.SLEEPING:
         return EventStatus("delayed", due=max(0.0, (suspension.until or 0.0) - current().clock()))

@@ -4,12 +4,14 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
+import msgspec
 from msgspec import Struct
 
 from postroom.brokers.base import Broker, SweepAction
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import Action, Rewind, template
+from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
 from postroom.extensions.flows.record import NOTIFIED, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
@@ -18,9 +20,9 @@ from postroom.extensions.results.states import FlowState
 from postroom.printable import safe
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import STEPS_SUFFIX, Queue
+from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
 from postroom.runtime import runtime
-from postroom.wire.message import new_id
+from postroom.wire.message import Message, new_id
 
 from .formatting import first_line, moment
 
@@ -35,6 +37,10 @@ STATES: Final[dict[FlowState, StateName]] = {
 }
 """The name of each state, in the order in which flows are listed."""
 NOT_ENDED: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping")
+REWINDABLE: Final[Sequence[StateName]] = ("dead", "waiting", "sleeping")
+
+CANCELLING: Final = "cancelled, and has yet to compensate"
+RESUMING: Final = "about to continue"
 
 
 class Flow(Struct):
@@ -43,7 +49,11 @@ class Flow(Struct):
     ``since``: when it came into this state, in seconds since the epoch; None if it has done no step. ``step``: the
     step that it waits for or, if it is running, the latest one. ``notification``: the notification that it waits for.
     ``notifications``: all that it waits for. ``until``: the end of its sleep, or the deadline of its wait. ``error``:
-    why it is dead. ``cancelling``: it was cancelled, and has yet to compensate."""
+    why it is dead. ``cancelling``: it was cancelled, and has yet to compensate. ``turn``: how often it has
+    restarted.
+
+    A flow that was just restarted, rewound or cancelled is ``waiting`` or ``sleeping`` until a worker takes it, and
+    has no ``step``, ``notification`` or ``until``."""
 
     queue: str
     id: str
@@ -55,6 +65,7 @@ class Flow(Struct):
     error: str = ""
     notifications: list[str] = []
     cancelling: bool = False
+    turn: int = 0
 
     @property
     def age(self) -> float | None:
@@ -84,15 +95,19 @@ def rewind_flow(queue: Queue[Any] | str, flow_id: str, step: str) -> None:
     rewind(runtime.broker(), registry.queue(queue).name, flow_id, step)
 
 
-def rewind(broker: Broker, queue: str, flow_id: str, step: str) -> None:
-    """Does what ``rewind_flow`` does, on this broker."""
+def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
+    """Does what ``rewind_flow`` does, on this broker. With ``since``, it refuses a flow whose ``Flow.since`` has
+    changed, so that a repeated request does not repeat the steps once more."""
     store, refusal = FlowStore(queue, broker), f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
     stored = store.load(flow_id)
-    if stored is None or STATES[stored.state] not in ("dead", "waiting", "sleeping"):
+    if stored is None or STATES[stored.state] not in REWINDABLE:
         state = "unknown" if stored is None else STATES[stored.state]
         raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
+    has_gone_on = PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
+    if since is not None and since != stored.version:
+        raise has_gone_on
     rows = [row for row in store.results.steps_of(flow_id) if not row.item and row.step[0] != ONCE]
-    times = {row.step: row.at for row in rows}
+    times = {row.step: row.at for row in rows if stored.record.is_current(row.step)}
     if step not in times:
         raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")
     # An earlier version has stored the event only while the flow waited.
@@ -104,7 +119,7 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str) -> None:
     taken = [(each.name, each.item) for row in rows if row.at >= times[step] and (each := taken_in(row))]
     after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
     if after is None or action is not Action.ARM:
-        raise PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
+        raise has_gone_on
     if stored.record.suspension.items:
         store.abandon(flow_id, stored.record.suspension.operation)
     store.arm(flow_id, after)
@@ -129,6 +144,21 @@ def is_declared(queue: str) -> bool:
     return queue + STEPS_SUFFIX in registry.assignments()
 
 
+def signalled_by(queue: str) -> str:
+    """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
+    return queue.removesuffix(SIGNALS_SUFFIX) if queue.endswith(SIGNALS_SUFFIX) else ""
+
+
+def timed_flow(queue: str, message: Message) -> str:
+    """Returns the id of the flow whose wait this event ends. Empty if the event is no such timer."""
+    if not signalled_by(queue) or not message.id.startswith(TIMER_PREFIX):
+        return ""
+    try:
+        return msgspec.json.decode(message.body, type=Timer).flow
+    except msgspec.DecodeError:
+        return ""
+
+
 def latest(broker: Broker, queue: str, most: int, states: Sequence[StateName] = NOT_ENDED) -> list[Flow]:
     """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
     stored = results_of(broker, queue)
@@ -142,12 +172,13 @@ def latest(broker: Broker, queue: str, most: int, states: Sequence[StateName] = 
 
 def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
     record = stored_in(row).record
-    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at, cancelling=bool(record.cancellation))
+    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
+    flow.cancelling, flow.turn = bool(record.cancellation), record.turn
     if row.state == FlowState.RUNNING:
-        flow.step = "".join(last.step for last in stored.latest_steps(event, 1, 0))
+        flow.step = "".join(filter(record.is_current, (last.step for last in stored.latest_steps(event, 1, 0))))
     elif row.state == FlowState.DEAD:
         flow.error = record.reason
-    else:
+    elif not record.can_resume:
         flow.until = record.suspension.until
         if record.step.startswith(NOTIFIED):
             flow.notification = record.step.removeprefix(NOTIFIED)
@@ -171,10 +202,13 @@ def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
     return find(broker, queue, ids[0]) if ids else None
 
 
+def summary(flow: Flow) -> str:
+    """Describes a flow in a list: ``what``, and whether it is cancelled."""
+    return "; ".join(filter(None, (CANCELLING if flow.cancelling else "", what(flow))))
+
+
 def what(flow: Flow) -> str:
     """Describes what the flow waits for, how far it is, or why it is dead."""
-    if flow.cancelling and flow.state != "dead":
-        return "its compensation: it is cancelled"
     if flow.notification:
         deadline = "" if flow.until is None else f", until {moment(flow.until)}"
         return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
@@ -182,4 +216,4 @@ def what(flow: Flow) -> str:
         return f"until {moment(flow.until)}"
     if flow.step:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
-    return first_line(flow.error)
+    return RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)

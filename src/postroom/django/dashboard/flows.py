@@ -30,6 +30,7 @@ ACTIONS: Final = {
     "notify": ("notified", "The notification is on its way."),
     "stop": ("stopped", "Its step is being stopped, and it will be a dead letter."),
     "cancel": ("cancelled", "It is cancelled."),
+    "rewind": ("rewound", "It runs again from that step."),
 }
 """The actions of a POST, each with its word for the log and its message for the user."""
 
@@ -44,7 +45,7 @@ def listed(request: HttpRequest, queue: str) -> HttpResponse:
     context = {
         "live": True,
         "counts": [(state, f"{number:,}") for state, number in flows.counts(broker, [queue]).get(queue, {}).items()],
-        "flows": [(flow, span(flow.age), flows.what(flow)) for flow in latest],
+        "flows": [(flow, span(flow.age), flows.summary(flow)) for flow in latest],
         "most": MAX_FLOWS,
     }
     return answer(request, "flows", f"Flows of {queue}", context, queue)
@@ -64,12 +65,14 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
             problem = f"this is not JSON: {error}"
         else:
             watch().forget(queue)
-            record(request, f"{ACTIONS[action][0]} flow {safe(event)} of {queue}")
+            step = f" to step {safe(request.POST.get('step', ''))}" if action == "rewind" else ""
+            record(request, f"{ACTIONS[action][0]} flow {safe(event)} of {queue}{step}")
             return redirect(reverse("postroom:flow", args=[queue], query={"id": event, "done": action}))
     wanted = request.GET.get("id", "").strip()
     context = {
         "problem": problem,
         "value": request.POST.get("value", ""),
+        "chosen": request.POST.get("notification", ""),
         "done": ACTIONS.get(request.GET.get("done", ""), ("", ""))[1],
     }
     missing = "There is no flow whose id begins with this: it has ended long ago, was deleted, or has not begun."
@@ -103,6 +106,12 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
             done = broker.cancel_in_hand(queue, event, Cancelling.BURY)
         case "cancel":
             done = cancel(broker, queue, event) is not False
+        case "rewind":
+            flow = flows.find(broker, queue, event)
+            if flow is not None and repr(flow.since) == given.get("version"):
+                flows.rewind(broker, queue, event, given.get("step", ""), flow.since)
+            else:
+                done = False
         case _:
             done = False
     if not done:
@@ -131,15 +140,19 @@ def _in_words(its: Details) -> dict[str, Any]:
         "steps": [
             (
                 step,
-                "" if step.state == "begun" else moment(step.at),
+                "" if step.state in ("begun", "cancelled") else moment(step.at),
                 flow_details.outcome(step),
                 safe_lines(step.traceback.rstrip()),
             )
             for step in its.steps
         ],
+        "version": repr(flow.since),
+        "checkpoints": [step for step in its.steps if step.checkpoint and flow.state in flows.REWINDABLE],
         "event": event,
         "traceback": safe_lines(event.traceback.rstrip()) if event else "",
         "may_notify": flow.notification and flows.is_declared(flow.queue),
+        "may_cancel": not flow.cancelling
+        and (flow.state in ("waiting", "sleeping") or (event is not None and event.state == "delayed")),
         # To look for an event that no consumer has can take long. So the page does not do that again and again.
         "rests": flow.state not in ("waiting", "sleeping") and (event is None or event.state in ("dead", "delayed")),
     }

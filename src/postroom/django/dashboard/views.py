@@ -13,6 +13,7 @@ from django.urls import reverse
 from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import PostroomError
 from postroom.operate import dead
+from postroom.operate.flows import signalled_by, timed_flow
 from postroom.operate.formatting import UNKNOWN, counted, moment, span
 from postroom.operate.history import MAX_FINISHED
 from postroom.operate.purge import cancel, purge
@@ -94,9 +95,16 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         ],
         "consumers": consumer_rows([state] if state else [], partial(may_see_payloads, request.user)),
         "has_flow": any(each.queue == queue + STEPS_SUFFIX for each in states),
+        "flow_queue": _flow_queue(queue),
         "at": snapshot.at,
     }
     return answer(request, "queue", queue, context, queue)
+
+
+def _flow_queue(queue: str) -> str:
+    """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
+    name, listed = signalled_by(queue), watch().snapshot.get().listing.queues
+    return name if any(each.queue == name for each in listed) else ""
 
 
 def _change(request: HttpRequest, queue: str) -> HttpResponse:
@@ -155,7 +163,10 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
     context = {
         "find": wanted,
         "ready": [waiting_event(each, payloads) for each in ready[:MAX_MATCHES]],
-        "delayed": [(span(due), waiting_event(each, payloads)) for due, each in delayed[:MAX_MATCHES]],
+        "delayed": [
+            (span(due), waiting_event(each, payloads), timed_flow(queue, each)) for due, each in delayed[:MAX_MATCHES]
+        ],
+        "flow_queue": signalled_by(queue),
         "may_retry": any(was_rescheduled(each.headers) for _, each in delayed),
         "most": most,
     }

@@ -71,6 +71,17 @@ class Record(Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     """Why the flow is dead."""
 
+    @property
+    def can_resume(self) -> bool:
+        """Whether a suspended flow waits only for a worker, because it was restarted, rewound or cancelled."""
+        if not self.lease:  # an earlier version has suspended it
+            return bool(self.cancellation)
+        return self.suspension.operation in ("", self.cancelled_at)
+
+    def is_current(self, step: str) -> bool:
+        """Returns whether the next replay uses this checkpoint, which a restart or a rewind may have left behind."""
+        return step not in self.forget and (not self.turn or step.endswith(f"@{self.turn}"))
+
 
 class Stored(Struct, frozen=True):
     """A flow's state. ``runner`` is the token of the event that runs the flow, or of its dead letter. ``result`` is

@@ -2,6 +2,7 @@
 
 import re
 import time
+from functools import partial
 from typing import Any
 
 import pytest
@@ -34,6 +35,25 @@ def send(run: Run, order: str) -> None:
     run.step(charge, order)
     sent.append(run.wait_for("<i>address"))
     run.step(pack, order)
+
+
+def quote(order: str) -> None:
+    sent.append(f"a quote for {order}")
+
+
+@flow("offers")
+def offer(run: Run, order: str) -> None:
+    run.step(partial(quote, order))
+    sent.append(run.wait_for_any("accepted", "<declined>", timeout=3600))
+
+
+@pytest.fixture
+def offered(postroom: Any) -> str:
+    """The address of a flow that waits for one of two notifications."""
+    sent.clear()
+    queue_json_publish("offers", "ada", event_id="offer-1")
+    postroom.drain(timeouts=False)
+    return "/queues/queue/offers/flow/?id=offer-1"
 
 
 @pytest.fixture
@@ -90,7 +110,9 @@ def test_a_flow_that_waits_is_seen_and_cancelled(root: Client, postroom: Any, pa
     assert "1 waiting flow<" in text(root, "/queues/queue/parcels/")
     answer = root.post(PAGE, {"flow": parcel, "do": "cancel"}, follow=True).content.decode()
     assert "It is cancelled." in answer
-    assert "compensation" in answer
+    assert "has yet to compensate" in answer
+    assert "Notify" not in answer
+    assert 'value="cancel"' not in answer
     postroom.drain()
     assert "Cancelled<" in text(root, f"{PAGE}parcel/7%268")
     assert "has gone on meanwhile" in root.post(PAGE, {"flow": parcel, "do": "cancel"}).content.decode()
@@ -104,3 +126,35 @@ def test_a_flow_whose_step_has_failed_is_tried_again_now(root: Client, postroom:
     assert "after ValueError: no eve" in text(root, f"{PAGE}parcel-9")
     assert "waits for a worker" in root.post(PAGE, {"flow": "parcel-9", "do": "retry"}, follow=True).content.decode()
     assert [each.id for each in broker().peek("parcels", 9)] == ["parcel-9"]
+
+
+def test_any_awaited_name_is_notified(root: Client, postroom: Any, offered: str) -> None:
+    assert '<option value="accepted">accepted</option><option value="&lt;declined&gt;">' in text(root, offered)
+    given = {"flow": "offer-1", "do": "notify", "notification": "<declined>"}
+    assert '"&lt;declined&gt;" selected' in root.post(offered, {**given, "value": "["}).content.decode()
+    root.post(offered, {**given, "value": "7"})
+    postroom.drain()
+    assert sent[-1] == ("<declined>", 7)
+
+
+def test_a_flow_runs_again_from_a_step(staff: Client, root: Client, postroom: Any, offered: str, caplog: Any) -> None:
+    page = text(root, offered)
+    assert f'<option value="partial">partial ({__name__}:quote)</option>' in page
+    (version,) = re.findall(r'name="version" value="([^"]+)"', page)
+    given = {"flow": "offer-1", "do": "rewind", "step": "partial", "version": version}
+    assert "Run again" not in text(staff, offered)
+    assert staff.post(offered, given).status_code == 403
+    assert "no checkpoint of a step" in root.post(offered, {**given, "step": ""}).content.decode()
+    assert "It runs again from that step." in root.post(offered, given, follow=True).content.decode()
+    assert "has rewound flow offer-1 of offers to step partial" in caplog.text
+    postroom.drain(timeouts=False)
+    assert "has gone on meanwhile" in root.post(offered, given).content.decode()  # as after a double click
+    postroom.drain(timeouts=False)
+    assert sent == ["a quote for ada"] * 2
+
+
+def test_a_timer_is_shown_with_its_flow(root: Client, offered: str) -> None:
+    assert "timers of their waits" in text(root, "/queues/queue/offers.signals/")
+    page = text(root, "/queues/queue/offers.signals/waiting/")
+    assert f'Timer of the flow <a href="{offered}">offer-1</a>, due in' in page
+    assert "Run now" not in page
