@@ -14,7 +14,7 @@ from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
 from postroom.extensions.flows.messages import Notification
-from postroom.extensions.results.results import results
+from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate import flows
 from postroom.operate.flow_details import look
@@ -22,7 +22,7 @@ from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.room import Room
-from postroom.wire.message import new_id
+from postroom.wire.message import Message, new_id
 
 Entry = import_module("ledger.models").Entry
 Deposit = import_module("ledger.queues").Deposit
@@ -159,3 +159,25 @@ def test_without_the_table_no_flow_begins(postroom: Room) -> None:
             editor.alter_db_table(Result, "away", "postroom_results")
     assert postroom.drain().buried == 0
     assert entries()
+
+
+@pytest.mark.usefixtures("own_queues")
+def test_what_the_first_release_has_committed_does_not_run_again(postroom: Room) -> None:
+    """Its consumer has died after the step's transaction, and before the checkpoint."""
+
+    def enter(number: int) -> int:
+        Entry.objects.create(number=number)
+        return number
+
+    @flow("released")
+    def enter_both(run: Run, number: int) -> list[int]:
+        return [run.once(enter, number), run.once(enter, number + 1)]
+
+    committed = Results(runtime.current().database.results(None), "released")
+    committed.add("order-7", enter.__qualname__, 0, StepState.STARTED, " f26a37b367c39621ad33ad95", b"7", 3600)
+    results("released").set_own("order-7", FlowState.RUNNING, "@1.0", b"null")
+    broker().publish("released", [Message("order-7", b"7", {}, 1.0)], 0, 30)
+    postroom.drain()
+    assert entries() == [8]
+    assert results("released").one("order-7").body == b"[7,8]"
+    assert left_over() == 0
