@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.base import Broker
 from postroom.endpoint import serve
 from postroom.errors import DeclarationError, SettingsError
@@ -170,23 +171,21 @@ class Consumer:
         # By default, the garbage collector would scan the prefetched events again and again.
         gc.freeze()
         gc.set_threshold(10_000, 10, 10)
-        background = [loop.create_task(each.run()) for each in (self._watchdog, self._status, self._metrics)]
-        others = look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project)
-        background.append(loop.create_task(others))
+        background = BackgroundTasks()
+        for each in (self._watchdog, self._status, self._metrics):
+            background.start(each.run())
+        background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
         if self._declared.alerts is not None:
             queues = {queue.name: Bounds(queue.burst, queue.steady) for queue in self._declared.queues}
-            background.append(loop.create_task(watch(self._broker, queues, self._declared.alerts)))
-        for each in background:
-            each.add_done_callback(lambda task: task.cancelled() or task.result())
+            background.start(watch(self._broker, queues, self._declared.alerts))
         health = self._options.health
         endpoint = None if health is None else await serve(health, "/healthz", self._status.page)
         systemd.notify("READY=1")
-        background.append(loop.create_task(systemd.beat(self._status.healthy)))
+        background.start(systemd.beat(self._status.healthy))
         await self._stop.asked.wait()
         systemd.notify("STOPPING=1")
         self._status.stopping = True
-        for each in background:
-            each.cancel()
+        background.cancel()
         if endpoint is not None:
             endpoint.close()
         await self._drain()

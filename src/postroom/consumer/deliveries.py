@@ -103,7 +103,7 @@ class Deliveries:
         """Returns surplus events to the broker and calls ``recall``, if the queue has other consumers. A sole
         consumer keeps its events, because returned events would be delivered after newer ones."""
         if recall is not None or len(queue.waiting) > self._room(queue):
-            self.settlement.start(self._share(queue, recall))
+            self.settlement.tasks.start(self._share(queue, recall))
 
     async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
         try:

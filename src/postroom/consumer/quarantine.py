@@ -127,7 +127,7 @@ class Quarantine:
             return
         if queue is not None and queue.alone[0][0] is self._unnoted:
             self._noting = True
-            self._settlement.start(self._note(self._unnoted))
+            self._settlement.tasks.start(self._note(self._unnoted))
         elif queue is not None:
             events = queue.alone.popleft()
             queue.forget_suspect(events[0])

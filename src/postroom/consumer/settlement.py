@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.base import Delivery, Session
 from postroom.executor.protocol import Done, Failed
 from postroom.policy import verdict as policy
@@ -61,7 +62,8 @@ class Settlement:
         self._log = log
         self.moment = moment
         self.on_buried = on_buried
-        self._under_way: set[asyncio.Task[object]] = set()
+        # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
+        self.tasks = BackgroundTasks()
         self._with_hooks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
 
     # Events that an executor had
@@ -236,7 +238,7 @@ class Settlement:
         """Carries out the verdict. If the event is a request, sends the reply first."""
         event.state, event.verdict = InFlightState.SETTLED, verdict
         if reply is not None and h.REPLY_TO in event.delivery.message.headers:
-            self.start(self._answer(event, verdict, reply))
+            self.tasks.start(self._answer(event, verdict, reply))
         else:
             self.resume(event)
 
@@ -261,10 +263,10 @@ class Settlement:
         elif order is not None and isinstance(verdict, Reschedule):
             # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
             noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
-            self.start(self._session.note(event.delivery, noted))
+            self.tasks.start(self._session.note(event.delivery, noted))
             order.retry(event, verdict.headers, verdict.delay)
         else:
-            self.start(self._replace(event, verdict))
+            self.tasks.start(self._replace(event, verdict))
 
     async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
         """Reschedules or buries the event. If that raises, buries it without its headers. If that raises too, returns
@@ -304,7 +306,7 @@ class Settlement:
 
     async def _call_hooks(self, call: Coroutine[Any, Any, None], delivery: Delivery) -> None:
         """Waits for the hooks, for at most 10 s. After that the burial proceeds while they keep running."""
-        hooks, burial = self.start(call), asyncio.current_task()
+        hooks, burial = self.tasks.start(call), asyncio.current_task()
         assert burial is not None
         self._with_hooks |= {hooks, burial}
         hooks.add_done_callback(self._with_hooks.discard)
@@ -328,7 +330,7 @@ class Settlement:
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
-        under_way = self._under_way - self._with_hooks
+        under_way = self.tasks.running - self._with_hooks
         if not under_way:
             act()
             return
@@ -337,25 +339,12 @@ class Settlement:
             await asyncio.wait(under_way)
             act()
 
-        self.start(wait())
+        self.tasks.start(wait())
 
     async def finish(self, seconds: float) -> None:
         """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
-        if self._under_way:
-            await asyncio.wait(self._under_way, timeout=seconds)
-
-    def start(self, coroutine: Coroutine[Any, Any, object]) -> "asyncio.Task[object]":
-        """Runs a coroutine in the background. ``finish`` waits for it."""
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._under_way.add(task)
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: "asyncio.Task[object]") -> None:
-        self._under_way.discard(task)
-        if not task.cancelled():
-            # If it raised, that is our bug, and its event would stay in flight. The loop's handler ends this process.
-            task.result()
+        if self.tasks.running:
+            await asyncio.wait(self.tasks.running, timeout=seconds)
 
     def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
         return self._queues[event.delivery.queue].order_of(event)

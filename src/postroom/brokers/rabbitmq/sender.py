@@ -14,12 +14,12 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.background_tasks import BackgroundTasks
 from postroom.errors import BrokerError, SettingsError
 from postroom.threads import Gate, new_lock
 
 from . import delays, topology, unroutable
 from .amqp.connection import Connection
-from .background import Background
 from .confirms import ConfirmChannel, Outgoing, PublishResult
 from .connecting import CannotConnect, backoffs, log
 
@@ -124,7 +124,7 @@ class Sender:
         self._settled = self._settled_bytes = 0
         self._will_write = False  # a call of ``write`` is scheduled
         self._wanted = asyncio.Event()  # a publish is waiting for a connection
-        self._background = Background(loop)
+        self._background = BackgroundTasks(loop)
 
     def submit(self, calls: Sequence[Call]) -> None:
         """Queues the calls' messages, and immediately sends as many as possible."""

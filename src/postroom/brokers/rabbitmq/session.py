@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.base import Cancel, Cancelling, Delivery, InHandLimit, Listener, Refused, Session
 from postroom.errors import BrokerError, SettingsError
 from postroom.wire import headers as h
@@ -15,7 +16,6 @@ from postroom.wire.reply import Reply
 
 from . import notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
-from .background import Background
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
@@ -40,7 +40,7 @@ class RabbitMQSession(Session):
         self._connect = connect
         self._republisher = Republisher(lambda: connect(f"{name} retries"), self._warn_once)
         # After a bug in one of these tasks the session may stop receiving, so the consumer ends the process.
-        self._background = Background(loop)
+        self._background = BackgroundTasks(loop)
         self._connection: Connection | None = None
         self._extra: list[Connection] = []  # for queues that exceed the first connection's channels
         self._connecting = asyncio.Lock()

@@ -1,0 +1,29 @@
+"""Tasks that run in the background of an event loop."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+
+class BackgroundTasks:
+    """Holds tasks in ``running`` until they finish. An exception in a task is a bug, and goes to the loop's exception
+    handler. Tasks run on ``loop``, or else on the loop that starts them."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop = loop
+        self.running: set[asyncio.Task[object]] = set()
+
+    def start(self, work: Coroutine[Any, Any, object]) -> "asyncio.Task[object]":
+        task = (self._loop or asyncio.get_running_loop()).create_task(work)
+        self.running.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def cancel(self) -> None:
+        for task in list(self.running):
+            task.cancel()
+
+    def _ended(self, task: "asyncio.Task[object]") -> None:
+        self.running.discard(task)
+        if not task.cancelled():
+            task.result()
