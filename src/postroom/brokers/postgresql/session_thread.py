@@ -10,7 +10,7 @@ from typing import Final
 
 import psycopg
 
-from postroom.brokers.base import Answer, Question, event_question
+from postroom.brokers.base import Listener, Question, event_question
 from postroom.brokers.tables import answers
 from postroom.brokers.tables.claims import LEASE, Lost
 from postroom.brokers.tables.commands import Command
@@ -199,7 +199,7 @@ class PostgreSQLThread(SessionThread):
             self._remove_at = now + RENEWAL_GRACE  # the other consumers have probably lost their connections too
             if not registration.continues(self._registration):
                 self._previous.clear()  # other consumers may have these ids now
-                self._post(self._session.rewound)
+                self._post(self._session.tell, lambda listener: listener.rewound())
         self._connection, self._id, self._registration = connection, registration.session, registration
         self._keys_from = now + registration.keys_in
         self._confirmed = self._renewed = self._polled = began
@@ -265,7 +265,7 @@ class PostgreSQLThread(SessionThread):
         if adopted and not self._previous:
             # Fetching the events may wait for a locked table. Their workers go on as long as this is repeated in
             # time.
-            self._post(self._session.kept, began + RECONNECT_GRACE)
+            self._post(self._session.tell, lambda listener: listener.kept(began + RECONNECT_GRACE))
             connection.give_up_at(began + SILENCE_WITH_KEYS * RECONNECT_GRACE)
         current = Turn(connection, self._id, self._subscriptions, self._in_hand)
         current.adopt([Claim(claim, lane, 0) for claim, lane in adopted])
@@ -344,16 +344,19 @@ class PostgreSQLThread(SessionThread):
             lane.mine = mine
         if lost:
             gone = {seq for seq, claim in self._in_hand.items() if claim.lane in lost}
-            self._post(self._session.recalled, subscription.queue, lambda delivery: delivery.tag in gone)
+            self._post(
+                self._session.tell, lambda its: its.recalled(subscription.queue, lambda each: each.tag in gone)
+            )
 
     def _ask(
         self, seq: int, asker: str, expires: float, queue: str | None, event: str | None, how: str | None
     ) -> None:
         """Passes a question to the loop, whose answer comes back as a command."""
 
-        def answer(its: Answer) -> None:
-            reply = Reply({}, b"\n".join(answers.lines(its)))
+        question: Question = event_question(queue, event, how) if queue and event and how else []
+
+        def answer(listener: Listener) -> None:
+            reply = Reply({}, b"\n".join(answers.lines(listener.asked(question))))
             self.commands.put(Command(lambda turn: turn.reply(asker, str(seq), expires, reply)), urgent=True)
 
-        question: Question = event_question(queue, event, how) if queue and event and how else []
-        self._post(self._session.asked, question, answer)
+        self._post(self._session.tell, answer)

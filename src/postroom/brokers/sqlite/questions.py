@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 from msgspec import structs
 
-from postroom.brokers.base import Answer, AnswerCallback, Question, event_question
+from postroom.brokers.base import AnswerCallback, Listener, Question, event_question
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
 from postroom.policy.report import WorkerReport
@@ -61,11 +61,11 @@ def decoded(received: Iterable[bytes]) -> list[tuple[str, Question]]:
     return questions
 
 
-def answer(mine: WakeSocket, asker: str, value: Answer) -> None:
-    """Sends the answer in as few datagrams as possible: on Linux a socket holds only ten. Stacks that are too large
-    for a datagram are left out."""
+def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener) -> None:
+    """Sends the listener's answer in as few datagrams as possible: on Linux a socket holds only ten. Stacks that are
+    too large for a datagram are left out."""
     datagrams: list[bytes] = []
-    for line in answers.lines(value):
+    for line in answers.lines(listener.asked(question)):
         if len(line) > MAX_SEND_SIZE:
             report = msgspec.json.decode(line, type=WorkerReport)
             running = [structs.replace(each, stack="") for each in report.running]

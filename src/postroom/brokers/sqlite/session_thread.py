@@ -93,7 +93,7 @@ class SQLiteThread(SessionThread):
             if subscription.id in queues:
                 subscription.empty = False
         for asker, question in questions.decoded(asked):
-            self._post(self._session.asked, question, partial(questions.answer, mine, asker))
+            self._post(self._session.tell, partial(questions.answer, mine, asker, question))
 
     def _failed(self, error: Exception) -> tuple[str, bool]:
         why = explain(error, self._path)

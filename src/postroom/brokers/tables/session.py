@@ -2,10 +2,11 @@
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from postroom.brokers.base import Answer, Delivery, Listener, Question, Refused, Session
+from postroom.brokers.base import Delivery, Listener, Refused, Session
 from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
@@ -45,7 +46,7 @@ class TableSession(Session):
         self._broker = broker
         self._thread = new_thread(self)
         self._in_hand: dict[int, Delivery] = {}
-        self._counts: dict[str, int] = {}
+        self._counts: defaultdict[str, int] = defaultdict(int)
         self._prefetch: dict[str, int] = {}
         self._kinds: dict[str, tuple[bool, bool, int]] = {}  # each subscription's ordered, limited and beyond
         self._generation = 0  # incremented whenever the held deliveries are lost
@@ -108,7 +109,7 @@ class TableSession(Session):
 
     async def owed(self, queue: str) -> int:
         """Returns 1 if any event is ready that this session may claim, and otherwise 0."""
-        if self._thread.troubled or self._counts.get(queue, 0) >= self._prefetch.get(queue, 0):
+        if self._thread.troubled or self._counts[queue] >= self._prefetch.get(queue, 0):
             return 0
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
 
@@ -148,19 +149,16 @@ class TableSession(Session):
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
             self._in_hand[delivery.tag] = delivery
-            self._counts[delivery.queue] = self._counts.get(delivery.queue, 0) + 1
+            self._counts[delivery.queue] += 1
 
     def _let_go(self, deliveries: Sequence[Delivery]) -> dict[str, list[int]]:
         """Stops tracking these deliveries. Returns the tags of those that were still held, by queue."""
-        tags: dict[str, list[int]] = {}
+        tags: dict[str, list[int]] = defaultdict(list)
         for delivery in deliveries:
             tag = delivery.tag
             if self._in_hand.get(tag) is delivery:
                 del self._in_hand[tag]
-                if delivery.queue in tags:
-                    tags[delivery.queue].append(tag)
-                else:
-                    tags[delivery.queue] = [tag]
+                tags[delivery.queue].append(tag)
         for queue, gone in tags.items():
             self._counts[queue] -= len(gone)
         return tags
@@ -179,10 +177,10 @@ class TableSession(Session):
         if deliveries:
             self._listener.delivered(deliveries)
 
-    def kept(self, exclusive_until: float) -> None:
-        """The session still holds what it held before the loss."""
+    def tell(self, call: Callable[[Listener], object]) -> None:
+        """Calls a method of the listener, unless the session is closed."""
         if not self._closed:
-            self._listener.kept(exclusive_until)
+            call(self._listener)
 
     def adopted(self, deliveries: list[Delivery]) -> None:
         """Delivers events that the session has kept through a lost connection. The listener gets them even if it has
@@ -197,25 +195,7 @@ class TableSession(Session):
         self._generation += 1
         self._in_hand.clear()
         self._counts.clear()
-        if not self._closed:
-            self._listener.lost(why)
-
-    def rewound(self) -> None:
-        if not self._closed:
-            self._listener.rewound()
-
-    def regained(self) -> None:
-        if not self._closed:
-            self._listener.regained()
-
-    def asked(self, question: Question, answer: Callable[[Answer], object]) -> None:
-        """Passes a question to the listener, and sends its answer by calling ``answer``."""
-        if not self._closed:
-            answer(self._listener.asked(question))
-
-    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
-        if not self._closed:
-            self._listener.recalled(queue, which)
+        self.tell(lambda listener: listener.lost(why))
 
     def paused(self, queue: str, paused: bool) -> None:
         if self._closed or queue not in self._prefetch:

@@ -102,7 +102,7 @@ class SessionThread(ABC):
     def _entered(self) -> None:
         """Reports to the loop that the session is registered, for the first time or after a loss."""
         if self._started.done():
-            self._post(self._session.regained)
+            self._post(self._session.tell, lambda listener: listener.regained())
         self._post(_answer, self._started, None)
 
     def _take_commands(self) -> list[Command]:
