@@ -19,3 +19,8 @@ ok = partial(Finding, "ok")
 warning = partial(Finding, "warning")
 """A warning means that the setup works, but may be unintended or may not work for long."""
 problem = partial(Finding, "problem")
+
+
+def risk(check: str, what: str, mend: str) -> tuple[str, Finding]:
+    """Returns an item of ``Broker.risks``. ``check`` is the id of its system check."""
+    return check, warning("broker", what, mend)

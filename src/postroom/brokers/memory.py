@@ -39,7 +39,7 @@ from .base import (
     SweepAction,
     is_stream,
 )
-from .finding import Finding, warning
+from .finding import Finding, risk
 from .pending import Pending
 from .polling import PollingReader
 from .tables.results import InMemory
@@ -303,18 +303,15 @@ class MemoryBroker(Broker):
         raise Unsupported(f"{self.url} lives inside one process, so nothing can be moved into it")
 
     def diagnose(self, declared: Sequence[str] = ()) -> Generator[Finding, None, bool]:
-        for _, risk in self.risks():
-            yield risk
+        for _, finding in self.risks():
+            yield finding
         return False
 
     def risks(self) -> Iterator[tuple[str, Finding]]:
-        yield (
+        yield risk(
             "postroom.W005",
-            warning(
-                "broker",
-                f"{self.url} lives inside one process: nothing is kept, and no other process sees it",
-                "set the broker to sqlite:///postroom.db or amqp://…, but for tests",
-            ),
+            f"{self.url} lives inside one process: nothing is kept, and no other process sees it",
+            "set the broker to sqlite:///postroom.db or amqp://…, but for tests",
         )
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Conninfo
 
-from postroom.brokers.finding import Finding, ok, problem, warning
+from postroom.brokers.finding import Finding, ok, problem, risk, warning
 from postroom.errors import PostroomError
 from postroom.url import is_loopback
 
@@ -182,21 +182,15 @@ def risks(server: Server) -> Iterator[tuple[str, Finding]]:
     hosts = str(options.get("host", "")).split(",")
     far = [host for host in hosts if host and host[0] not in "/@" and not is_loopback(host)]  # / and @ begin a socket
     if far and options.get("sslmode") not in ("require", "verify-ca", "verify-full"):
-        yield (
+        yield risk(
             "postroom.W008",
-            warning(
-                "broker",
-                f"payloads and password may be read on the way to {', '.join(far)}: the URL does not insist on TLS",
-                "add ?sslmode=verify-full, unless the network is private",
-            ),
+            f"payloads and password may be read on the way to {', '.join(far)}: the URL does not insist on TLS",
+            "add ?sslmode=verify-full, unless the network is private",
         )
     password = options.get("password")
     if password and password in (*_DEFAULT_PASSWORDS, options.get("user")):
-        yield (
+        yield risk(
             "postroom.W009",
-            warning(
-                "broker",
-                f"the password of {options.get('user', 'this account')} is one that everybody tries",
-                "give it another one (ALTER ROLE … PASSWORD …)",
-            ),
+            f"the password of {options.get('user', 'this account')} is one that everybody tries",
+            "give it another one (ALTER ROLE … PASSWORD …)",
         )

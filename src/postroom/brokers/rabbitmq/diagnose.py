@@ -6,7 +6,7 @@ from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from postroom.brokers.finding import Finding, ok, problem, warning
+from postroom.brokers.finding import Finding, ok, problem, risk, warning
 from postroom.errors import BrokerError, SettingsError
 from postroom.url import is_loopback
 
@@ -130,22 +130,16 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
 def risks(broker: address.Address) -> Iterator[tuple[str, Finding]]:
     remote = [host for host, _ in broker.hosts if not is_loopback(host)]
     if remote and broker.tls is None:
-        yield (
+        yield risk(
             "postroom.W008",
-            warning(
-                "broker",
-                f"payloads and password can be read on the way to {', '.join(remote)}: amqp:// has no TLS",
-                "use amqps://, unless the network is private",
-            ),
+            f"payloads and password can be read on the way to {', '.join(remote)}: amqp:// has no TLS",
+            "use amqps://, unless the network is private",
         )
     if broker.user == "guest":
-        yield (
+        yield risk(
             "postroom.W009",
-            warning(
-                "broker",
-                "the account is guest, which every new RabbitMQ has, with all rights and a known password",
-                "make an account for the application (rabbitmqctl add_user), name it in the URL, and delete guest",
-            ),
+            "the account is guest, which every new RabbitMQ has, with all rights and a known password",
+            "make an account for the application (rabbitmqctl add_user), name it in the URL, and delete guest",
         )
 
 
