@@ -2,7 +2,8 @@
 
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from postroom.brokers.base import ConnectionTarget, Transactions
@@ -33,22 +34,22 @@ def write(
     errors of the driver pass through.
     """
 
-    def publish(transaction: Transaction) -> None:
+    with _joined(connection, broker) as transaction:
         insert(transaction, queue, messages, delay)
         for wake in transaction.wakes:
             _wake_after(connection, wake)
-
-    _execute(connection, broker, publish)
 
 
 def write_cancellation(
     connection: Any, queue: str, event_id: str, running: bool, broker: Callable[[], Transactions | None]
 ) -> None:
     """Writes the cancellation of an event, which takes effect at the commit. Raises the errors of ``write``."""
-    _execute(connection, broker, lambda transaction: insert_cancellation(transaction, queue, event_id, running))
+    with _joined(connection, broker) as transaction:
+        insert_cancellation(transaction, queue, event_id, running)
 
 
-def _execute(connection: Any, broker: Callable[[], Transactions | None], do: Callable[[Transaction], object]) -> None:
+@contextmanager
+def _joined(connection: Any, broker: Callable[[], Transactions | None]) -> Iterator[Transaction]:
     module = type(connection).__module__
     if module.startswith("django."):
         raise PostroomError("connection= is for programs without Django; there, using= names the database")
@@ -60,7 +61,7 @@ def _execute(connection: Any, broker: Callable[[], Transactions | None], do: Cal
     transaction = _of_sqlalchemy(connection) or _of_driver(connection)
     transaction.broker = broker
     try:
-        do(transaction)
+        yield transaction
     except Exception as error:
         cause = getattr(error, "orig", error)  # SQLAlchemy's has the driver's
         if transaction.dialect.is_missing_table(cause):

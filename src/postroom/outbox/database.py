@@ -231,16 +231,11 @@ class Database:
     @contextmanager
     def _locked_in_transaction(self, queue: str, wait: bool, silence: float) -> Iterator[bool]:
         # The lock belongs to the transaction, because a pooler may share a session among clients.
-        self.do(_BEGIN.format(silence=silence * 1000))
-        try:
+        with self._transaction(_BEGIN.format(silence=silence * 1000)):
             key = _lock_number(queue)
             if wait:
                 self.do(f"SELECT pg_advisory_xact_lock({key})")
             yield wait or bool(self.one(f"SELECT pg_try_advisory_xact_lock({key})"))
-        except BaseException:
-            self._roll_back()
-            raise
-        self.do("COMMIT")
 
     @contextmanager
     def _locked_by_name(self, queue: str, wait: bool, silence: float) -> Iterator[bool]:
@@ -261,13 +256,8 @@ class Database:
         try:
             # The connection may be READ UNCOMMITTED, and uncommitted rows must not be published.
             self.do("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            self.do("START TRANSACTION")
-            try:
+            with self._transaction("START TRANSACTION"):
                 yield True
-            except BaseException:
-                self._roll_back()
-                raise
-            self.do("COMMIT")
         finally:
             self.one(f"SELECT RELEASE_LOCK({name})")
 
@@ -294,11 +284,18 @@ class Database:
     def _set_session(self, variables: dict[str, str]) -> None:
         self.do("SET SESSION " + ", ".join(f"{name} = {value}" for name, value in variables.items()))
 
-    def _roll_back(self) -> None:
+    @contextmanager
+    def _transaction(self, begin: str) -> Iterator[None]:
+        self.do(begin)
         try:
-            self.do("ROLLBACK")
-        except OutboxError:
-            self.close()  # which ends the transaction as well
+            yield
+        except BaseException:
+            try:
+                self.do("ROLLBACK")
+            except OutboxError:
+                self.close()  # which ends the transaction as well
+            raise
+        self.do("COMMIT")
 
     # Statements ---------------------------------------------------------------------------------------
 

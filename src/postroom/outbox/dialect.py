@@ -66,10 +66,6 @@ class Dialect(Struct, frozen=True):
     mark: str = "%s"
     error: type[Exception] = Exception
 
-    def marks(self, count: int) -> str:
-        """Returns ``count`` placeholders in parentheses."""
-        return f"({', '.join([self.mark] * count)})"
-
     def is_missing_table(self, error: BaseException) -> bool:
         """Returns whether the driver's error means that one of Postroom's tables is missing."""
         if not isinstance(error, self.error) or "postroom_" not in str(error):

@@ -66,10 +66,7 @@ def place_of(connection: Any) -> ConnectionTarget:
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:
     """Writes the messages in order, directly to the broker's tables if possible, and otherwise to the outbox. Returns
     how many went to the broker. Errors of ``execute`` pass through."""
-    dialect = transaction.dialect
-    broker = transaction.broker() if dialect.vendor == "postgresql" else None
-    one = dialect.marks(4)
-    head = f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES "  # noqa: S608 - no value is in it
+    broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     published = 0
     for part in _parts(messages):
         if broker is not None:
@@ -83,7 +80,7 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
         for message in part:
             due = message.published + delay if delay else 0.0
             values += (queue, message.published, _encode(Meta(message.id, message.headers, due)), message.body)
-        transaction.execute(head + ", ".join([one] * len(part)), values)
+        _insert_rows(transaction, values)
     return published
 
 
@@ -93,10 +90,14 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
         return False
-    values = (queue, time.time(), _encode(Meta(event_id, cancel=True, running=running)), b"")
-    marks = transaction.dialect.marks(4)
-    transaction.execute(f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES {marks}", values)  # noqa: S608
+    _insert_rows(transaction, (queue, time.time(), _encode(Meta(event_id, cancel=True, running=running)), b""))
     return True
+
+
+def _insert_rows(transaction: Transaction, values: Sequence[Any]) -> None:
+    marks = ", ".join([transaction.dialect.mark] * 4)
+    rows = ", ".join([f"({marks})"] * (len(values) // 4))
+    transaction.execute(f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES {rows}", values)  # noqa: S608
 
 
 def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
