@@ -75,7 +75,6 @@ async def consume(options: Options, watch: Watch) -> int:
     PostroomError if it cannot start."""
     loop = asyncio.get_running_loop()
     stop = Stop(loop)
-    stop.listen()
     systemd = Systemd()
     foreground = sys.stdin.isatty()
     hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
@@ -266,13 +265,11 @@ class Stop:
     ``failed`` is true if the consumer stops because it cannot work."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Installs handlers for the shutdown signals, and for exceptions in the event loop's callbacks."""
         self._loop = loop
         self.asked = asyncio.Event()
         self.at_once = asyncio.Event()
         self.failed = False
-
-    def listen(self) -> None:
-        """Installs handlers for the shutdown signals, and for exceptions in the event loop's callbacks."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self.ask)
         self._loop.add_signal_handler(signal.SIGQUIT, self.ask_at_once)

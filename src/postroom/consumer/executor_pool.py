@@ -107,7 +107,9 @@ class ExecutorPool:
 
     def start_one(self, alone: bool = False) -> ExecutorProcess:
         """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
-        return self._executors.start(self._received, self._died, alone=alone)
+        executor = self._executors.start(alone=alone)
+        executor.listen(self._received, self._died)
+        return executor
 
     def serve(self) -> None:
         """Makes this pool the one that runs the events of its queues."""

@@ -48,10 +48,6 @@ from .in_flight import InFlightEvent, InFlightState
 Callback = Callable[["ExecutorProcess", Any], None]
 
 
-def _ignore(executor: "ExecutorProcess", message: Any) -> None:
-    pass
-
-
 class Busy(Struct, frozen=True):
     """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
     monotonic start time, and ``seconds`` the run time so far. ``stack`` is the worker's last reported stack, if
@@ -75,24 +71,16 @@ class Busy(Struct, frozen=True):
 
 
 class ExecutorProcess:
-    """One executor process. ``on_message`` receives each of its messages. ``on_death`` receives its exit status,
-    which is negative if a signal killed it. If ``serves`` is false, it runs only hooks. With ``alone``, it runs
-    suspects, one at a time."""
+    """One executor process. If ``serves`` is false, it runs only hooks. With ``alone``, it runs suspects, one at a
+    time."""
 
     def __init__(
-        self,
-        start: Start,
-        grace: float,
-        loop: asyncio.AbstractEventLoop,
-        on_message: Callback = _ignore,
-        on_death: Callback = _ignore,
-        serves: bool = True,
-        alone: bool = False,
+        self, start: Start, grace: float, loop: asyncio.AbstractEventLoop, serves: bool = True, alone: bool = False
     ) -> None:
         self._sock, inherited = socket.socketpair()
         for end in (self._sock, inherited):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
-        self._on_message, self._on_death = on_message, on_death
+        self.listen(lambda *_: None, lambda *_: None)
         self._grace = max(0.1, grace)  # with less, ``end`` would poll in a busy loop
         self._sock.setblocking(False)
         self._loop = loop
@@ -217,7 +205,8 @@ class ExecutorProcess:
     # The socket
 
     def listen(self, on_message: Callback, on_death: Callback) -> None:
-        """Replaces the callbacks, when the executor passes to a new owner."""
+        """Sets the callbacks of the executor's owner. ``on_message`` receives each message. ``on_death`` receives the
+        exit status, which is negative if a signal killed the process."""
         self._on_message, self._on_death = on_message, on_death
 
     async def answer(self) -> Any:
@@ -337,10 +326,8 @@ class Executors:
         self._any_started = False
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
-    def start(
-        self, on_message: Callback, on_death: Callback, serves: bool = True, alone: bool = False
-    ) -> ExecutorProcess:
-        executor = ExecutorProcess(self._start, self.grace, self._loop, on_message, on_death, serves, alone)
+    def start(self, serves: bool = True, alone: bool = False) -> ExecutorProcess:
+        executor = ExecutorProcess(self._start, self.grace, self._loop, serves, alone)
         self._by_pid[executor.pid] = executor
         return executor
 
@@ -348,7 +335,7 @@ class Executors:
         """Starts an executor, waits until it has imported the application, and returns it with the declarations.
         Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
         error."""
-        executor, answer = self.start(_ignore, _ignore, serves), None
+        executor, answer = self.start(serves), None
         try:
             answer = await executor.answer()
         finally:

@@ -52,8 +52,8 @@ class KeyOrder:
             return
         if events[0] is not event:
             events.remove(event)
-        elif (timer := self._timers.pop(key, None)) is not None:  # it waited for a retry
-            timer.cancel()
+        else:  # it may have waited for a retry
+            self._timers.cancel(key)
 
     def retry(self, event: InFlightEvent, headers: Headers, delay: float) -> None:
         """Retries the event in ``delay`` seconds with these headers. Later events of its key keep waiting."""
@@ -82,9 +82,7 @@ class KeyOrder:
         for key, events in list(self._keys.items()):
             if not which(events[0]):
                 continue
-            timer = self._timers.pop(key, None)
-            if timer is not None:
-                timer.cancel()
+            self._timers.cancel(key)
             if events[0] in not_started:
                 del self._keys[key]
             else:
@@ -105,7 +103,5 @@ class KeyOrder:
         return True
 
     def clear(self) -> None:
-        for timer in self._timers.values():
-            timer.cancel()
-        self._timers.clear()
+        self._timers.cancel(*self._timers)
         self._keys.clear()

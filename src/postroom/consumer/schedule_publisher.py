@@ -140,7 +140,7 @@ class ScheduledQueue:
         self._agreement = Agreement(self._name, whole=not done)
         self._add(records)
         if self._agreement.covered is None or self._agreement.replaced:
-            await self._append(Record(Kind.BEGIN, self._name, _now()))
+            await self._append(Record(Kind.BEGIN, self._name, datetime.now(UTC)))
 
     async def _turn(self) -> None:
         """Sleeps until the schedule is next due. Then tries to publish the events that another consumer claimed but
@@ -148,7 +148,9 @@ class ScheduledQueue:
         agreement = self._agreement
         assert agreement.covered is not None
         standby = 0.0 if agreement.latest == self._own else STANDBY
-        wait = (self._schedule.after(agreement.covered) - _now()).total_seconds() + standby * random.uniform(1, 1.5)
+        wait = (
+            self._schedule.after(agreement.covered) - datetime.now(UTC)
+        ).total_seconds() + standby * random.uniform(1, 1.5)
         if agreement.open:
             wait = min(wait, TAKEOVER_AFTER / 2)
         await asyncio.sleep(min(max(0.0, wait), MAX_SLEEP))
@@ -157,7 +159,7 @@ class ScheduledQueue:
         for id, claim in list(agreement.open.items()):
             if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
                 await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
-        now = _now() - timedelta(seconds=standby)
+        now = datetime.now(UTC) - timedelta(seconds=standby)
         if self._schedule.after(agreement.covered) <= now:
             times = self._schedule.due(agreement.covered, now)
             await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
@@ -170,7 +172,10 @@ class ScheduledQueue:
         if claim is None:
             return
         self._own = id
-        messages = [Message(event_id(self._queue, due), _encode(Tick(due)), {}, time.time()) for due in claim.times]
+        messages = [
+            Message(event_id(self._queue, due), msgspec.json.encode(Tick(due)), {}, time.time())
+            for due in claim.times
+        ]
         seconds = until - time.monotonic()
         if seconds <= 0:  # another consumer may take it over
             return
@@ -230,10 +235,3 @@ def stream_of(queue: str) -> str:
 def event_id(queue: str, due: datetime) -> str:
     """Returns the id of the queue's event for this due time, such as ``report@2027-03-01T07:00:00Z``."""
     return f"{queue}@{due.isoformat().removesuffix('+00:00')}Z"
-
-
-def _now() -> datetime:
-    return datetime.now(UTC)
-
-
-_encode: Final = msgspec.json.Encoder().encode
