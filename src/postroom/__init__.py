@@ -20,10 +20,9 @@ from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, 
 from postroom.queues.worker import BatchWorker, Worker
 from postroom.runtime.attempt import current_event, current_events
 from postroom.runtime.configuration import Configuration
-from postroom.runtime.configure import configure
 from postroom.runtime.extensions import Builtin, Extensions
 from postroom.runtime.registry import Registry
-from postroom.runtime.runtime import Runtime, start
+from postroom.runtime.runtime import Runtime, configure, start
 from postroom.wire.event import Event, Progress
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from postroom.publish.publish import publish_now, surrounded
 from postroom.relay import background_relay
 from postroom.relay.drain import publish_rows
 from postroom.relay.sources import Source, set_for_now
-from postroom.runtime.runtime import broker, current, publish_timeout, transactions
+from postroom.runtime.runtime import broker, current, publish_timeout
 from postroom.wire.message import Message
 
 from . import database_broker
@@ -196,7 +196,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
 def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
     """Publishes events that an earlier broker or version has left in the outbox of the broker's database. They go
     first, because new events bypass the outbox. If that takes too long, it continues in the background."""
-    its = transactions()
+    its = current().transactions()
     if its is None or not its.is_at(place):
         return
     connection = connections[alias]

@@ -7,7 +7,7 @@ from typing import Any
 from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.extension import CancelRequest, Extension
-from postroom.runtime.runtime import broker, current, transactions
+from postroom.runtime.runtime import broker, current
 from postroom.wire import headers
 from postroom.wire.message import may_be_id
 
@@ -51,7 +51,7 @@ def _cancel(request: CancelRequest) -> bool | None:
     if request.connection is not None:
         from postroom.outbox.connection import write_cancellation  # only programs with an outbox need this
 
-        write_cancellation(request.connection, queue, event_id, running, transactions)
+        write_cancellation(request.connection, queue, event_id, running, current().transactions)
         return None
     return (current().database or broker()).cancel(queue, event_id, running)
 

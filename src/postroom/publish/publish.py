@@ -12,7 +12,7 @@ from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.extension import Extension
 from postroom.runtime.extensions import entered
-from postroom.runtime.runtime import current, transactions
+from postroom.runtime.runtime import current
 from postroom.threads import serving, start
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
@@ -263,7 +263,9 @@ def send(
             raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
         from postroom.outbox import connection as connections  # only programs with an outbox need this
 
-        surrounded(queue, messages, lambda: connections.write(connection, queue, messages, delay, transactions))
+        surrounded(
+            queue, messages, lambda: connections.write(connection, queue, messages, delay, current().transactions)
+        )
         if (test_relay := current().test_relay) is not None:
             test_relay(queue, messages)
     elif outbox and (database := current().configuration.database) is not None:

@@ -9,7 +9,7 @@ import time
 from contextlib import closing, suppress
 
 from postroom.errors import PostroomError
-from postroom.runtime.runtime import transactions
+from postroom.runtime.runtime import current
 
 from .background_relay import BackgroundRelay
 from .sources import Source, sources
@@ -38,7 +38,7 @@ def _look(source: Source, relay: BackgroundRelay) -> bool:
     # The consumer already reports what is wrong with the broker's database.
     with suppress(PostroomError), closing(source.open()) as database:
         if source.used:
-            broker = transactions()
+            broker = current().transactions()
             if broker is None or not database.has_broker(broker):
                 return False
         for queue in database.queues():

@@ -4,7 +4,6 @@ A command's flag overrides the environment, which overrides ``configure(...)`` (
 overrides the default.
 """
 
-import copy
 import itertools
 import os
 import sys
@@ -56,10 +55,6 @@ class Configuration:
         """Adds settings from a command's flags. The value None removes one."""
         self._flags = {**self._flags, **flags}
         self.version = next(_versions)
-
-    def copy(self) -> "Configuration":
-        """Returns an independent configuration with the same sources."""
-        return copy.copy(self)
 
     def settings(self) -> Settings:
         """Returns the current settings. Raises SettingsError when one of them is malformed."""
