@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from postroom.brokers import exit_hooks, fork_hooks
+from postroom.brokers import process_hooks
 from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
 from postroom.runtime.runtime import current
@@ -260,6 +260,6 @@ def _after_fork_in_parent() -> None:
 
 
 # Registered at import, because a process may fork right after its first commit, while the thread is starting.
-fork_hooks.stopping.append(_before_fork)
+process_hooks.stopping_before_fork.append(_before_fork)
 os.register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
-exit_hooks.publishing.append(lambda: of_process.finish(EXIT_TIMEOUT))
+process_hooks.publishing_at_exit.append(lambda: of_process.finish(EXIT_TIMEOUT))

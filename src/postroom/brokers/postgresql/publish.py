@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
-from postroom.brokers import exit_hooks
+from postroom.brokers import process_hooks
 from postroom.brokers.base import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
@@ -62,7 +62,7 @@ class Publisher(TablePublisher):
             "postroom-publisher", self._work, self._link.close, IDLE_TIMEOUT
         )
         self._names = server.shown, server.shown
-        exit_hooks.disconnecting[self._thread] = lambda thread: thread.close(EXIT_TIMEOUT)
+        process_hooks.disconnecting_at_exit[self._thread] = lambda thread: thread.close(EXIT_TIMEOUT)
 
     def declare(self, queue: str) -> None:
         """Creates the queue if it does not exist. Returns at once."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from postroom.brokers import exit_hooks
+from postroom.brokers import process_hooks
 from postroom.threads import Lock, new_lock, serve
 
 from .sender import Sender
@@ -46,7 +46,7 @@ class IOThread:
 
     def _run(self, started: Lock) -> None:
         _running.add(self)
-        exit_hooks.disconnecting[self] = IOThread.stop
+        process_hooks.disconnecting_at_exit[self] = IOThread.stop
         try:
             # The loop is created here, because under gevent it belongs to the thread that creates it.
             with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:

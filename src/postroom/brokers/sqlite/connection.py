@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from postroom.brokers import fork_hooks, mounts
+from postroom.brokers import mounts, process_hooks
 from postroom.errors import BrokerError
 from postroom.threads import ServiceThread, gate, new_lock, sleep
 
@@ -450,7 +450,7 @@ def _after_fork_in_child() -> None:
     _closed.clear()
 
 
-fork_hooks.closing.append(_before_fork)
+process_hooks.closing_before_fork.append(_before_fork)
 os.register_at_fork(
     after_in_parent=functools.partial(_forked.put, None),  # all in C, so that nothing can interrupt it
     after_in_child=_after_fork_in_child,

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from postroom.brokers import exit_hooks
+from postroom.brokers import process_hooks
 from postroom.brokers.pending import Pending
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
@@ -44,7 +44,7 @@ class Requests(Watch[Replies, None]):
         self._database = database
         self._pending = Pending()
         self._trouble = Trouble(logging.getLogger("postroom"))
-        exit_hooks.disconnecting[self] = Requests.close
+        process_hooks.disconnecting_at_exit[self] = Requests.close
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
         self._pending.add(queue, message.id, reply)

@@ -1,0 +1,32 @@
+"""Runs hooks at the exit and before a fork in a fixed order: first those of publishers, then those that disconnect.
+Python itself begins with the hook that was registered last, which depends on the order of imports."""
+
+import atexit
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+publishing_at_exit: list[Callable[[], None]] = []
+"""Functions that may still publish, and wait for the confirmation."""
+disconnecting_at_exit: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
+"""Maps each object that is connected to a broker to the function that disconnects it."""
+stopping_before_fork: list[Callable[[], None]] = []
+closing_before_fork: list[Callable[[], None]] = []
+
+
+def _call(hooks: list[Callable[[], None]]) -> None:
+    for hook in hooks:
+        hook()
+
+
+def _at_exit() -> None:
+    _call(publishing_at_exit)
+    for connected, disconnect in list(disconnecting_at_exit.items()):
+        disconnect(connected)
+
+
+atexit.register(_at_exit)
+os.register_at_fork(before=partial(_call, closing_before_fork))
+os.register_at_fork(before=partial(_call, stopping_before_fork))
