@@ -10,9 +10,7 @@ from postroom.publish.cancel import cancel_event
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, queue_json_publish_many
 from postroom.publish.request import aqueue_json_request, queue_json_request
 from postroom.queues.assign import assign_queue
-from postroom.queues.dead_letter import DeadLetter, on_buried
 from postroom.queues.discovery import load_configured
-from postroom.queues.middleware import around_consume, around_publish
 from postroom.queues.queue import Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.schedule_times import Tick, cron
@@ -33,6 +31,8 @@ if TYPE_CHECKING:
     from postroom.operate.event_status import EventStatus, aevent_status, event_status
     from postroom.operate.figures import QueueFigures, queue_figures
     from postroom.operate.flows import Flow, list_flows, rewind_flow
+    from postroom.queues.dead_letter import DeadLetter, on_buried
+    from postroom.queues.middleware import around_consume, around_publish
 
 __all__ = [
     "AsyncRun",
@@ -90,27 +90,21 @@ _DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections",
 start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO))))
 
 _LATE = {
-    "flow": "extensions.flows.flow",
-    "notify_flow": "extensions.flows.signals",
-    "anotify_flow": "extensions.flows.signals",
-    "idempotency_key": "extensions.flows.calling",
-    "Flow": "operate.flows",
-    "list_flows": "operate.flows",
-    "rewind_flow": "operate.flows",
-    "AsyncRun": "extensions.flows.run",
-    "Run": "extensions.flows.run",
-    "EventStatus": "operate.event_status",
-    "aevent_status": "operate.event_status",
-    "event_status": "operate.event_status",
-    "QueueFigures": "operate.figures",
-    "queue_figures": "operate.figures",
+    "extensions.flows.calling": ("idempotency_key",),
+    "extensions.flows.flow": ("flow",),
+    "extensions.flows.run": ("AsyncRun", "Run"),
+    "extensions.flows.signals": ("anotify_flow", "notify_flow"),
+    "operate.event_status": ("EventStatus", "aevent_status", "event_status"),
+    "operate.figures": ("QueueFigures", "queue_figures"),
+    "operate.flows": ("Flow", "list_flows", "rewind_flow"),
+    "queues.dead_letter": ("DeadLetter", "on_buried"),
+    "queues.middleware": ("around_consume", "around_publish"),
 }
-"""The public names that are imported on first use, with their modules."""
+"""The modules that are imported on first use, with their public names."""
 
 
 def __getattr__(name: str) -> object:
-    if name not in _LATE:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value: object = getattr(import_module(f"{__name__}.{_LATE[name]}"), name)
-    globals()[name] = value
-    return value
+    for module, names in _LATE.items():
+        if name in names:
+            return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
