@@ -8,7 +8,7 @@ from typing import Any
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.runtime.runtime import override, settings
+from postroom.runtime import runtime
 from postroom.settings import DJANGO, Settings
 
 from .errors import UsageError
@@ -21,8 +21,8 @@ def settings_for(args: Any) -> Settings:
     # The `postroom` script lacks the working directory on its path. Add it, unless Python's option -P forbids that.
     if here not in sys.path and "" not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, here)
-    override(app=args.app, broker=args.broker)
-    current = settings()
+    runtime.override(app=args.app, broker=args.broker)
+    current = runtime.settings()
     if current.sources["broker"] == "default" and current.app != DJANGO:
         _refuse_django_project(args.verb, current.app)
     return current
@@ -44,10 +44,8 @@ def broker_for(args: Any) -> Broker:
         from postroom.operate.import_application import load
 
         load(current.app)
-        current = settings()
-    from postroom.runtime.runtime import broker
-
-    current_broker = broker()
+        current = runtime.settings()
+    current_broker = runtime.broker()
     if current_broker.file is not None:
         _check_file(current_broker.file, current)
     return current_broker

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from postroom.errors import PostroomError, SettingsError
+from postroom.runtime.runtime import broker, settings
 
 from .app_and_broker import application_for
 from .input import address, url
@@ -30,7 +31,6 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     app = application_for(args)
     from postroom.operate.import_application import load
-    from postroom.runtime.runtime import broker, settings
 
     from .log import log_to_stderr
 

@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from postroom.errors import PostroomError, did_you_mean
+from postroom.printable import json_escaped, safe_lines
 from postroom.url import is_text, masked
 
 from .errors import UsageError
@@ -119,7 +120,6 @@ def _discard_output() -> None:
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:
     """Replaces characters that cannot be encoded with JSON escapes, which keeps JSON output valid."""
-    from postroom.printable import json_escaped
 
     assert isinstance(error, UnicodeEncodeError)
     return json_escaped(error.object[error.start : error.end]), error.end
@@ -150,7 +150,6 @@ def _explain(topic: str) -> int:
 
 
 def _complain(sentence: str, status: int) -> int:
-    from postroom.printable import safe_lines
 
     print(f"postroom: {safe_lines(typed(sentence))}", file=sys.stderr)
     return status

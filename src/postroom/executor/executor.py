@@ -1,6 +1,7 @@
 """The process that runs workers: it imports the application, gets events from the consumer, and hands them to
 threads."""
 
+import ctypes
 import faulthandler
 import os
 import signal
@@ -132,8 +133,6 @@ def _prepare_process() -> None:
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(STACKS))
     if sys.platform == "linux":
         # Dies with its consumer, even while C code runs and the closed socket goes unnoticed.
-        import ctypes
-
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 

@@ -3,8 +3,9 @@
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from postroom.brokers.base import PUBLISH_WINDOW, is_stream
 from postroom.errors import PostroomError, PublishUnknown, WrongPayload
@@ -17,9 +18,6 @@ from postroom.threads import serving, start
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
 
-if TYPE_CHECKING:
-    from datetime import datetime, timedelta  # a process that only publishes does not need them
-
 P = TypeVar("P")
 
 MAX_DELAY = 365 * 86400.0
@@ -29,9 +27,9 @@ def queue_json_publish(
     queue: Queue[P] | str,
     payload: P,
     *,
-    delay: "float | timedelta" = 0,
-    at: "datetime | None" = None,
-    expires: "float | timedelta | None" = None,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
     urgent: bool = False,
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
@@ -75,9 +73,9 @@ async def aqueue_json_publish(
     queue: Queue[P] | str,
     payload: P,
     *,
-    delay: "float | timedelta" = 0,
-    at: "datetime | None" = None,
-    expires: "float | timedelta | None" = None,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
     urgent: bool = False,
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
@@ -96,9 +94,9 @@ def queue_json_publish_many(
     queue: Queue[P] | str,
     payloads: Iterable[P],
     *,
-    delay: "float | timedelta" = 0,
-    at: "datetime | None" = None,
-    expires: "float | timedelta | None" = None,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
     urgent: bool = False,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
@@ -167,7 +165,7 @@ def body_of(queue: Queue[Any], payload: Any) -> bytes:
 def headers_of(
     queue: Queue[Any],
     headers: Mapping[str, Header] | None,
-    expires: "float | timedelta | None" = None,
+    expires: float | timedelta | None = None,
     urgent: bool = False,
 ) -> Headers:
     """Returns a new event's headers: the publisher's own, and its version, deadline and urgency. Raises
@@ -198,7 +196,7 @@ def headers_of(
     return fresh
 
 
-def seconds_of(queue: Queue[Any], delay: "float | timedelta", at: "datetime | None" = None) -> float:
+def seconds_of(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:
     """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
     if at is None and delay == 0:
         return 0.0
@@ -225,7 +223,7 @@ def seconds_of(queue: Queue[Any], delay: "float | timedelta", at: "datetime | No
     return seconds
 
 
-def _seconds(name: str, value: "float | timedelta", queue: Queue[Any]) -> float:
+def _seconds(name: str, value: float | timedelta, queue: Queue[Any]) -> float:
     seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
     if not 0 <= seconds <= MAX_DELAY:
         raise PostroomError(

@@ -9,13 +9,12 @@ from collections import deque
 from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from psycopg import OperationalError, errors
+from psycopg import Connection, OperationalError, abc, errors
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import ConnStatus, ExecStatus, Format
 from psycopg.waiting import Ready, Wait
 
 if TYPE_CHECKING:
-    from psycopg import Connection, abc
     from psycopg.pq.abc import PGresult
 
 from .namespace import within

@@ -22,6 +22,7 @@ from postroom.brokers.base import (
 from postroom.errors import BrokerError
 from postroom.wire.headers import revived
 from postroom.wire.message import Headers, Message
+from postroom.wire.reply import Reply
 
 from .columns import decoded, message
 from .publish import TablePublisher
@@ -29,8 +30,6 @@ from .results_thread import ResultsThread
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # a process that only publishes does not need these
-
-    from postroom.wire.reply import Reply
 
     from .requests import Replies, Requests
 
