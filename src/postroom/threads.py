@@ -47,7 +47,7 @@ def start(run: Callable[[], object], name: str) -> None:
         threading.current_thread().name = name
         run()
 
-    _start_new_thread(_with_hub(run) if _patched() else named, ())
+    _start_new_thread(_with_hub(run) if patched_by_gevent() else named, ())
 
 
 def _with_hub(run: Callable[[], object]) -> Callable[[], None]:
@@ -87,7 +87,7 @@ _thread_local: Final = _original(_thread, "_local")()
 
 def gate() -> "Gate":
     """Returns a one-shot event: the calling thread waits on it, and another thread opens it."""
-    if _patched():
+    if patched_by_gevent():
         import gevent
 
         if gevent.getcurrent() is not gevent.get_hub():  # a signal's handler may run there, and cannot switch
@@ -95,7 +95,7 @@ def gate() -> "Gate":
     return _ThreadGate()
 
 
-def _patched() -> bool:
+def patched_by_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
 
@@ -136,7 +136,7 @@ def apart(work: Callable[[], T], name: str, seconds: float) -> T:
     It runs on the calling thread during interpreter shutdown, when no thread can start, and under gevent, whose locks
     can deadlock when several threads import the same module.
     """
-    if _patched():
+    if patched_by_gevent():
         return work()
     returned: list[T] = []
     raised: list[BaseException] = []

@@ -24,6 +24,7 @@ from postroom.queues import discovery, exception_text, project, registry
 from postroom.queues.assign import Assignment, WorkerKind
 from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import current, override, settings
+from postroom.threads import patched_by_gevent
 from postroom.wire import event
 
 from . import burial, worker_log
@@ -163,8 +164,7 @@ def declare(start: Start) -> Declared:
 
 def refuse_gevent() -> None:
     """Raises DeclarationError if gevent has patched Python's threads, because the executor would then hang."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    if patched_by_gevent():
         raise DeclarationError(
             "workers need real threads, and gevent's monkey.patch_all() has replaced them. Call it only where the "
             "web server starts (gunicorn -k gevent calls it by itself), not in a module that workers import. To have "

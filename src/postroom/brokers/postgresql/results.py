@@ -32,7 +32,7 @@ def _send(connection: Connection, queries: list[Query]) -> None:
         with connection.round_trip() as trip:
             asked = [trip.execute(_within(query.statement), _storable(query.values)) for query in queries]
     except psycopg.Error as error:
-        if not _may_pass_alone(error):
+        if not (faults.is_data_error(error) or isinstance(error, errors.DeadlockDetected | errors.ProgrammingError)):
             raise
         # One of them is at fault, or they have deadlocked with another process: each gets a transaction of its own.
         for query in queries:
@@ -43,10 +43,6 @@ def _send(connection: Connection, queries: list[Query]) -> None:
         return
     for query, result in zip(queries, asked, strict=True):
         query.found = result.rowcount if query.changes else result.fetchall()
-
-
-def _may_pass_alone(error: psycopg.Error) -> bool:
-    return faults.is_data_error(error) or isinstance(error, errors.DeadlockDetected | errors.ProgrammingError)
 
 
 def _storable(values: Sequence[Any]) -> list[Any]:

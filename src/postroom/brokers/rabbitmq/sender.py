@@ -182,7 +182,7 @@ class Sender:
                 sent += self._number(queue, pieces)
                 self._ready.append(queue)
             else:
-                self._loop.call_soon_threadsafe(self._start_preparing, queue)
+                self._loop.call_soon_threadsafe(lambda its: self._background.start(self._prepare(its)), queue)
         if pieces and not connection.write(pieces):
             # The connection is dead, but no byte was sent. So everything can safely be sent on the next one.
             for queue, part in reversed(sent):
@@ -327,9 +327,6 @@ class Sender:
                 await self._wanted.wait()
 
     # Channels
-
-    def _start_preparing(self, queue: _Queue) -> None:
-        self._background.start(self._prepare(queue))
 
     async def _prepare(self, queue: _Queue) -> None:
         """Declares the queue and opens its channel. Then sends its waiting messages, or fails them after an error."""

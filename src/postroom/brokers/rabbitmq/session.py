@@ -158,14 +158,12 @@ class RabbitMQSession(Session):
                 if not isinstance(delivery.tag.subscription, Shard):
                     self.move_into_shard(delivery)
             deliveries = [each for each in deliveries if isinstance(each.tag.subscription, Shard)]
-        if suspects := [each for each in deliveries if each.returns and self._needs_note(each)]:
+        marked = (each for each in deliveries if each.returns and h.marked(each.message.headers))
+        if suspects := [each for each in marked if not self._has_order_key(each)]:
             self._background.start(self._deliver_with_notes(suspects))
             deliveries = [each for each in deliveries if each not in suspects]
         if deliveries:
             self.listener.delivered(deliveries)
-
-    def _needs_note(self, delivery: Delivery) -> bool:
-        return h.marked(delivery.message.headers) and not self._has_order_key(delivery)
 
     def _has_order_key(self, delivery: Delivery) -> bool:
         return delivery.queue in self._ordered and h.KEY in delivery.message.headers

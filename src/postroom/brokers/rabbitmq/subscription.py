@@ -344,12 +344,8 @@ class Subscription:
         for number in held:
             self._acks.drop(number)
         if held and self._channel is not None:
-            self._send_back(self._channel, held)
+            self._channel.connection.write([frames.requeue(self._channel.number, number) for number in held])
             self._room_changed()
-
-    def _send_back(self, channel: Channel, numbers: Sequence[int]) -> None:
-        if channel.open:
-            channel.connection.write([frames.requeue(channel.number, number) for number in numbers])
 
     async def give_back_when_aligned(self, tags: Sequence[Tag]) -> None:
         """Requeues the deliveries once a running ``align`` has finished. Any earlier, RabbitMQ would redeliver them
