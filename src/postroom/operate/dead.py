@@ -6,7 +6,7 @@ A *chooser* selects letters. ``progress`` is called with the number of letters r
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
@@ -221,24 +221,23 @@ def sweep(
     letters got each action. Raises BrokerError."""
     counts: Counter[SweepAction] = Counter()
     seen = 0
+
+    def judged(queue: str, dropped: list[str] | None, message: Message) -> SweepAction:
+        nonlocal seen
+        seen += 1
+        if seen % 100 == 0:
+            progress(seen)
+        action = judge(queue, message) or SweepAction.KEEP
+        if action is SweepAction.DROP and dropped is not None:
+            dropped.append(message.id)
+        return action
+
     for queue in queues:
         stored = results_beside(broker, queue)
         flows = stored is not None and stored.has_any()
         dropped: list[str] = []
 
-        def judged(
-            message: Message, queue: str = queue, flows: bool = flows, dropped: list[str] = dropped
-        ) -> SweepAction:
-            nonlocal seen
-            seen += 1
-            if seen % 100 == 0:
-                progress(seen)
-            action = judge(queue, message) or SweepAction.KEEP
-            if action is SweepAction.DROP and flows:
-                dropped.append(message.id)
-            return action
-
-        counts.update(broker.sweep_dead(queue, judged))
+        counts.update(broker.sweep_dead(queue, partial(judged, queue, dropped if flows else None)))
         if stored is not None:
             stored.forget_dead(dropped)
     return counts

@@ -9,7 +9,7 @@ from contextlib import suppress
 from email.message import Message
 from email.utils import formatdate
 from functools import cache
-from types import FrameType
+from traceback import walk_stack
 from typing import Any
 
 import msgspec
@@ -65,10 +65,7 @@ class EmailBackend(BaseEmailBackend):
 def _is_logging() -> bool:
     """Whether a handler of the log sends this, such as Django's for ``ADMINS``. With ``MAILERS`` it cannot say
     ``fail_silently``."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code is not logging.Handler.handle.__code__:
-        frame = frame.f_back
-    return frame is not None
+    return any(frame.f_code is logging.Handler.handle.__code__ for frame, _ in walk_stack(sys._getframe()))
 
 
 def publish(mails: list[Mail], outbox: bool = True) -> None:

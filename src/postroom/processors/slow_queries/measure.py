@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
-from types import FrameType
+from traceback import walk_stack
 from typing import Any
 
 from django.conf import settings
@@ -125,15 +125,13 @@ def _keep_slow(queries: Queries | None, sql: str, seconds: float, context: dict[
 def _line() -> str:
     """The innermost line of the application, such as ``shop/views.py:7 in orders``. Empty if Django itself or a
     library makes the query, without being called by a view."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
+    for frame, line in walk_stack(sys._getframe()):
         file = _name(frame.f_code.co_filename)
         if file is None:
             return ""
         if file:
             function = frame.f_code.co_qualname.partition(".<locals>")[0]  # not that of a comprehension in it
-            return f"{file}:{frame.f_lineno} in {function}"
-        frame = frame.f_back
+            return f"{file}:{line} in {function}"
     return ""
 
 
