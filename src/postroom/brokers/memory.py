@@ -175,7 +175,6 @@ class MemoryBroker(Broker):
         return PollingReader(partial(self._beyond, stream), start - 1)
 
     def _beyond(self, stream: str, offset: int, limit: int) -> list[Entry]:
-        """Returns up to ``limit`` entries of a stream after ``offset``."""
         with self.lock:
             entries = self._streams[stream]
             start = bisect_right(entries, offset, key=attrgetter("offset"))

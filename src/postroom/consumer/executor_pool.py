@@ -85,7 +85,6 @@ class ExecutorPool:
 
     @property
     def _able(self) -> bool:
-        """Whether any executor of the pool accepts events."""
         return any(executor.able for executor in self._members)
 
     @property
@@ -198,7 +197,6 @@ class ExecutorPool:
             self._subscribe()
 
     def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
-        """Handles an executor's report that some workers cannot start."""
         reasons = {name: reason for name, reason in reasons.items() if name in self.names}
         if executor.alone or len(reasons) == len(self.declarations):
             executor.end()
@@ -338,7 +336,6 @@ class ExecutorPool:
                 self._deliveries.share(queue, partial(self._recall, queue))
 
     def _recall(self, queue: QueueState) -> None:
-        """Asks the executors to return the queue's unstarted events."""
         for executor in self._members:
             if executor.ready and executor.load.get(queue.name, 0) > queue.declaration.concurrency:
                 executor.send(Recall(queue.name))

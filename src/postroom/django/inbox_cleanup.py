@@ -67,7 +67,6 @@ class InboxCleanup:
             self._lock.release()
 
     def _delete(self, most: int) -> int:
-        """Deletes up to ``most`` expired ids, and returns how many."""
         database = connections[self._alias]
         if database.in_atomic_block:  # a test's own transaction
             return 0

@@ -309,5 +309,4 @@ def is_missing(alias: str) -> bool:
 
 
 def _driver_dialect(connection: Any) -> Dialect:
-    """Returns the dialect of the driver underneath Django's connection."""
     return Dialect(connection.vendor, "?" if connection.vendor == "sqlite" else "%s", connection.Database.Error)

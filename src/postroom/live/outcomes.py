@@ -69,7 +69,6 @@ def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:
 
 
 def _send(events: Iterable[tuple[str, str]], state: str, reason: str, outbox: bool) -> None:
-    """Tells users what became of their events, given by id and user."""
     messages = [
         message_of({OUTCOME: {"id": event_id, "state": state, "reason": reason}}, own_audience(user))
         for event_id, user in events

@@ -194,7 +194,6 @@ def queues(broker: Broker) -> Iterator[Finding]:
 
 
 def _declared(state: ListedQueue) -> Iterator[Finding]:
-    """Yields the problems in the declaration of a queue."""
     name, about = state.queue, f"queue {state.queue}"
     declared = {queue.name: queue for queue in registry.queues()}
     if not declared:

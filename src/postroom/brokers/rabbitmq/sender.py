@@ -160,7 +160,6 @@ class Sender:
             self._ready.append(queue)
 
     def _room(self) -> int:
-        """Returns how many more messages may be in flight."""
         if self._written_bytes - self._settled_bytes >= MAX_UNCONFIRMED_BYTES:
             return 0
         return MAX_UNCONFIRMED - (self._written - self._settled)
@@ -308,7 +307,6 @@ class Sender:
             self._fail(list(self._queues.values()))
 
     def _fail(self, queues: list[_Queue], why: str = "") -> None:
-        """Fails all unsent messages of these queues."""
         with self._lock:
             waiting = [part for queue in queues for part in queue.waiting]
             for queue in queues:

@@ -85,7 +85,6 @@ class SQLiteThread(SessionThread):
             self._receive(mine)
 
     def _receive(self, mine: wake.WakeSocket) -> None:
-        """Handles the pending datagrams: wake-ups and questions."""
         queues, asked = mine.receive()
         if wake.ANYTHING in queues:
             self._poll_at = 0.0

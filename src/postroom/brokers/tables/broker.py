@@ -238,7 +238,6 @@ class TableBroker(Broker):
             yield [(delay, (number, message(*rest))) for _, number, delay, *rest in page]
 
     def _dead_pages(self, queue: str, limit: int) -> Iterator[list[Stored]]:
-        """Yields pages of the current dead letters, oldest first."""
         for page in self._pages(self.statements.last_dead, self.statements.next_dead, queue, (0,), limit):
             yield [(number, message(*rest)) for number, *rest in page]
 
