@@ -53,6 +53,8 @@ def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Calla
         store = FlowStore(queue, its)
         stored = store.load(event_id)
         return stored is not None and signals.cancel_now(store, event_id, running, stored)
+    if row is not None and (signals.has_flow(queue) or queue + SIGNALS_SUFFIX in its.queues()):
+        return False  # the flow has ended, and an event that is left may still have to pass on its result
     answer = _cancel_item(its, queue, event_id, proceed) if event_id.startswith(ID_PREFIX) else proceed()
     if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
