@@ -258,6 +258,9 @@ class Execution:
             events = None
         missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
         if self.is_cancelled and (missing or name == journal.record.cancelled_at):
+            # This is recorded first, because a replay would take the cancelled children for ordinary failures.
+            if name != journal.record.cancelled_at:
+                journal.cancel_at(name)
             journal.store.abandon(journal.id, name)
             self._check_cancelled(name)
         if missing:
