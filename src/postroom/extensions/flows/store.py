@@ -169,6 +169,12 @@ class FlowStore:
         self.wake_if_complete(key)
 
     def fail_item(self, key: StepKey, failure: Failure) -> None:
+        """Stores an item's failure, unless its flow is dead and will publish the item again when it is requeued. The
+        requeued flow would otherwise find this failure, and die again without having tried."""
+        if (stored := self.load(key.flow)) is not None and stored.state is FlowState.DEAD:
+            step = self.results.one(key.flow, key.step)
+            if step is not None and step.state == StepState.RESERVED:
+                return
         self.store_item(key, StepState.FAILED, "", msgspec.json.encode(failure))
 
     def wake_if_complete(self, key: StepKey) -> None:
