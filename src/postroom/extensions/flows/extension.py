@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from postroom.extensions.results.outcomes import check_table
+from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.states import FlowState
 from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
@@ -90,7 +91,9 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
         stored = store.load(event.id)
         if unless_cancelled and stored is not None and stored.record.cancellation:
             return  # the cancellation's signal resumes the flow
-        stored, action = store.apply(event.id, stored, arrived)
+        # A requeue of its parent publishes a child again, which must then find that it has ended.
+        kept = MAX_RETENTION if h.STEP in event.headers else DEFAULT_RETENTION
+        stored, action = store.apply(event.id, stored, arrived, kept)
         if action is not Action.REPORT:
             return
         if stored is not None and stored.state is FlowState.CANCELLED:

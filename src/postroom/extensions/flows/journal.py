@@ -7,7 +7,7 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from postroom.extensions.results.results import Row
+from postroom.extensions.results.results import MAX_RETENTION, Row
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.queues.signals import Drop, Retry
 from postroom.runtime.attempt import Attempt
@@ -20,7 +20,7 @@ from .failure import CANCELLED
 from .history import ONCE, History
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
 from .record import NOTIFIED, Record, Stored, Suspension
-from .step_key import step_key_in
+from .step_key import StepKey, step_key_in
 from .store import FlowStore
 
 log = logging.getLogger("postroom")
@@ -155,7 +155,7 @@ class Journal:
     # Changes of the flow's state
 
     def _continue(self, arrived: Suspends | Restarts | Amends | Returns, kept: float = 0.0) -> Action:
-        stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._definition.keep_results)
+        stored, action = self.store.apply(self.id, self._stored, arrived, kept or self._retention)
         if stored is None or action is Action.POSTPONE:
             self._lose(stored)
         self._stored = stored
@@ -195,20 +195,35 @@ class Journal:
     def end(self, result: bytes | None, keep_until: float) -> None:
         """Stores the flow's result, which is kept at least until the time ``keep_until``, and deletes its
         checkpoints. Without a result it ends as cancelled, and LeaveFunction is raised."""
-        kept = max(self._definition.keep_results, keep_until - self._attempt.clock())
+        kept = max(self._retention, keep_until - self._attempt.clock())
         self._continue(Returns(self._lease, result), kept)
         self._conclude(self._stored)
         self._results.clean()
+
+    @property
+    def _retention(self) -> float:
+        """Seconds for which the flow's row is kept after its end. Until its parent has its result, a child may be
+        delivered or published again, and only that row keeps it from running from the top."""
+        return max(self._definition.keep_results, MAX_RETENTION if h.STEP in self.event.headers else 0.0)
 
     def _conclude(self, ended: Stored) -> None:
         self._results.forget_steps(self.id)
         if self.has_transactions:
             exactly_once.forget(self.store.queue, self.id, self._definition.using)
+        key = step_key_in(self.event) if h.STEP in self.event.headers else None
         if ended.state is FlowState.DONE:
+            if key is not None:
+                self._pass_on(key, ended.result)
             return
-        if h.STEP in self.event.headers:
-            key = step_key_in(self.event)
+        if key is not None:
             FlowStore(key.queue).fail_item(key, CANCELLED)
         if self.store.broker.sees_inside:  # the timer of a sleep, or a retry, may be left
             self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, False))
         raise LeaveFunction(Drop("the flow was cancelled"))
+
+    def _pass_on(self, key: StepKey, result: bytes) -> None:
+        """Gives a child's result to its parent, and then keeps it only for as long as any other result."""
+        self._attempt.result_deferred = True  # so that it is not stored a second time
+        # A child of an earlier version has no seed, and its timer may still come.
+        if FlowStore(key.queue).store_item(key, StepState.DONE, "", result) and key.seed:
+            self._results.keep_for(self.id, self._definition.keep_results)

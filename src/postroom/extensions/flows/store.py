@@ -163,10 +163,12 @@ class FlowStore:
         is_missing = item is None or item.state == StepState.STARTED
         return is_missing and stored is not None and stored.state not in ENDED and not stored.record.cancellation
 
-    def store_item(self, key: StepKey, state: StepState, shape: str, body: bytes) -> None:
-        """Stores an item's result unless it has one, and wakes the flow if no other item is missing."""
-        self.results.add_item(key.flow, Row(key.step, key.item, state, shape, body, time.time()), key.seed)
+    def store_item(self, key: StepKey, state: StepState, shape: str, body: bytes) -> bool:
+        """Stores an item's result unless it has one, and wakes the flow if no other item is missing. Returns whether
+        it has stored it."""
+        added = self.results.add_item(key.flow, Row(key.step, key.item, state, shape, body, time.time()), key.seed)
         self.wake_if_complete(key)
+        return added
 
     def fail_item(self, key: StepKey, failure: Failure) -> None:
         """Stores an item's failure, unless its flow is dead and will publish the item again when it is requeued. The

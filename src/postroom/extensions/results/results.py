@@ -69,6 +69,7 @@ SELECT step, state, COUNT(*), MIN(item), MAX(at) FROM results WHERE {_EVENT} AND
 _SET_OWN: Final = f"""
 UPDATE results SET state = %s, source = %s, body = %s, at = %s, expires = %s WHERE {_OWN}
 """  # noqa: S608
+_SET_EXPIRY: Final = f"UPDATE results SET expires = %s WHERE {_OWN}"  # noqa: S608
 _SET_IF_OLDER: Final = f"{_SET_OWN} AND at <= %s"
 _SWAP_OWN: Final = f"{_SET_OWN} AND {_VERSION} AND source = %s"
 _FLOWS: Final = f"""
@@ -247,6 +248,10 @@ class Results:
             return bool(self._change(_ADD, self._queue, event, expires, *structs.astuple(row)))
         values = row.state, row.source, row.body, row.at, expires
         return bool(self._change(_SWAP_OWN, *values, self._queue, event, *before))
+
+    def keep_for(self, event: str, kept: float) -> None:
+        """Lets all rows of an event expire after ``kept`` seconds."""
+        self._change(_SET_EXPIRY, time.time() + kept, self._queue, event)
 
     def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
