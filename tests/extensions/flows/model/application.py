@@ -1,0 +1,202 @@
+"""Runs a program as a real flow."""
+
+import inspect
+import time
+from datetime import UTC, datetime
+from functools import partial
+
+from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow
+
+from . import mail, sms
+from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position
+from .programs import HOUR, Added, Children, Nested, Parallel, Restart, Sleep, Step, Try, Wait
+
+ORDER = 7
+LIMITS = {"max_attempts": MAX_ATTEMPTS, "max_crashes": MAX_ATTEMPTS, "backoff": 1}
+FLOWS = {False: Queue("plain", str, **LIMITS), True: Queue("async", str, **LIMITS)}
+JOBS = Queue("jobs", str, **LIMITS)
+
+
+def declare(released_api=False):
+    """Declares the workers. The payload of a flow is its name and its number of restarts, as in ``f/0``."""
+
+    @assign_queue(JOBS)
+    def job(where: str):
+        return item(where)
+
+    @flow(FLOWS[False])
+    def plain(run, payload: str):
+        try:
+            Function(run, payload).call().send(None)  # Nothing suspends this coroutine.
+        except StopIteration as stop:
+            return stop.value
+
+    if not released_api:
+
+        @flow(FLOWS[True], timeout=24 * HOUR)  # No pause of a history may end a step.
+        async def asynchronous(run, payload: str):
+            return await Function(run, payload).call()
+
+
+def item(where):
+    return perform("item", where)
+
+
+def charge(order):
+    return perform("partial")
+
+
+def check(order):
+    return perform("other partial")
+
+
+def named(order):
+    return perform("named")
+
+
+def blocking(order):
+    return perform("coroutine")
+
+
+async def coroutine(order):
+    return perform("coroutine")
+
+
+class Function:
+    """One call of a flow's function. Its result lists the outcomes of its operations, except the added ones."""
+
+    def __init__(self, run, payload):
+        self.run = run
+        self.payload = payload
+        self.name, _, self.restarts = payload.rpartition("/")
+        self.journal = Journal.current
+        self.flow = self.journal.flows[self.name]
+        self.result = []
+        self.failures = []
+
+    async def call(self):
+        self.journal.check_alive()
+        self.journal.require(self.flow.id in (None, self.run.id), f"the child {self.name} starts under a second id")
+        self.flow.id, self.flow.started = self.run.id, True
+        await self.block(self.flow.program.body, self.payload)
+        return self.result
+
+    async def block(self, nodes, prefix):
+        for index, node in enumerate(nodes):
+            await self.statement(node, f"{prefix}.{index}")
+
+    async def statement(self, node, where):
+        match node:
+            case Try():
+                caught = EventCancelled if node.cancellation else StepFailed
+                try:
+                    await self.block(node.body, where)
+                except caught:
+                    await self.block(node.handler, f"{where}.except")
+                    if node.reraise:
+                        raise
+            case Added():
+                if self.journal.actor.deployed and (not node.patched or self.patched(where)):
+                    await self.operation(node, where)
+            case Restart() if self.restarts != "0":
+                pass
+            case _:
+                self.result.append(await self.operation(node, where))
+
+    def patched(self, where):
+        answer = self.run.patched(where)
+        self.journal.observe(f"{where}.patched", answer)
+        return answer
+
+    async def operation(self, node, where):
+        self.journal.check_alive()
+        if not isinstance(node, Added):
+            self.journal.kept.update(self.failures)
+        position.set(where)
+        try:
+            outcome = self.begin(node, where)
+            outcome = _plain(await outcome if inspect.isawaitable(outcome) else outcome)
+        except TimeoutError:
+            outcome = TIMED_OUT
+        except StepFailed:
+            self.journal.observe(where, FAILED)
+            self.failures.append(where)
+            raise
+        except EventCancelled:
+            self.journal.observe(where, CANCELLED)
+            raise
+        self.journal.observe(where, outcome)
+        return outcome
+
+    def begin(self, node, where):
+        """Calls the method of ``Run``, and returns its result or its awaitable."""
+        run = self.run
+        match node:
+            case Step():
+                self.journal.behaviours[where] = node.behaviour
+                return self.step(node.function, ORDER)
+            case Added():
+                self.flow.has_shifted_calls |= node.function == "mail"
+                return self.step(node.function, ORDER + (node.function == "mail"))
+            case Nested():
+                return run.step(self.nested_async if self.flow.program.is_async else self.nested)
+            case Parallel():
+                items = [f"{where}[{index}]" for index in range(len(node.behaviours))]
+                self.journal.behaviours.update(zip(items, node.behaviours, strict=True))
+                options = {"return_exceptions": node.return_exceptions}
+                if node.how == "all":
+                    return run.all(*(partial(item, each) for each in items), **options)
+                return run.each(JOBS if node.how == "queue" else item, items, **options)
+            case Children():
+                queue = FLOWS[node.programs[0].is_async]
+                names = [f"{where}[{index}]" for index in range(len(node.programs))]
+                for name, program in zip(names, node.programs, strict=True):
+                    its = type(program)(program.body, node.programs[0].is_async)
+                    self.journal.flows.setdefault(name, Flow(its, queue.name))
+                payloads = [f"{name}/0" for name in names]
+                return run.step(queue, *payloads) if len(names) == 1 else run.each(queue, payloads)
+            case Sleep():
+                return run.sleep(self.length(node, where))
+            case Wait(names=[name]):
+                return run.wait_for(name, timeout=self.length(node, where))
+            case Wait():
+                return run.wait_for_any(*node.names, timeout=self.length(node, where))
+            case Restart():
+                return run.restart(f"{self.name}/1")
+
+    def step(self, function, order):
+        run = self.run
+        match function:
+            case "mail" | "sms":
+                return run.step(mail.send if function == "mail" else sms.send, order)
+            case "partial" | "other partial":
+                return run.step(partial(charge if function == "partial" else check, order))
+            case "lambda":
+                return run.step(lambda: perform("lambda"))
+            case "other lambda":
+                return run.step(lambda: perform("other lambda"))
+            case "named":
+                return run.options(name="stable").step(named, order)
+            case "coroutine":
+                return run.step(coroutine if self.flow.program.is_async else blocking, order)
+
+    def nested(self):
+        return self.run.step(mail.send, ORDER)
+
+    async def nested_async(self):
+        return await self.run.step(mail.send, ORDER)
+
+    def length(self, node, where):
+        """Notes the deadline of a sleep or a wait, and returns the argument for it."""
+        if node.seconds is None:
+            return None
+        deadline = (self.journal.start if node.date else time.time()) + node.seconds
+        self.journal.deadlines.setdefault(where, deadline)
+        return datetime.fromtimestamp(deadline, UTC) if node.date else node.seconds
+
+
+def _plain(outcome):
+    """Returns an outcome as JSON data."""
+    if isinstance(outcome, list | tuple):
+        return [_plain(each) for each in outcome]
+    return FAILED if isinstance(outcome, StepFailed) else outcome

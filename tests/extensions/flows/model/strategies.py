@@ -1,0 +1,152 @@
+"""Draws programs and histories.
+
+Most faults need a few particular statements and incidents together, which an even mix of all kinds seldom has. So
+each example first draws a theme, which limits the kinds (swarm testing).
+"""
+
+from hypothesis import strategies as st
+
+from .histories import Cancel, Crash, Deploy, History, Late, LostAnswer, Notify, Outage, Pause, Requeue, Stop, Twice
+from .programs import (
+    HOUR,
+    MONTH,
+    NAMES,
+    Added,
+    Children,
+    Nested,
+    Parallel,
+    Program,
+    Restart,
+    Sleep,
+    Step,
+    Try,
+    Wait,
+)
+
+MAX_INCIDENTS = 6
+MAX_STATEMENTS = 10
+"""A program grows no further once it has this many, so that the incidents are spread over all of it."""
+
+STATEMENTS = {Step: 8, Wait: 5, Sleep: 2, Parallel: 4, Children: 3, Try: 6, Added: 2, Restart: 2, Nested: 1}
+FAULTS = {Crash: 3, Twice: 3, LostAnswer: 1, Outage: 1}
+INCIDENTS = {Notify: 3, Cancel: 1, Requeue: 1, Deploy: 1, Late: 1, Pause: 1, Stop: 1}
+
+THEMES = [
+    # The weights of the statements and of the incidents.
+    (STATEMENTS, INCIDENTS),
+    ({Wait: 3, Step: 2, Sleep: 1, Restart: 1}, {Notify: 6, Late: 1, Pause: 1}),
+    ({Step: 3, Added: 3, Wait: 2, Sleep: 1}, {Deploy: 4, Notify: 1, Requeue: 1, Cancel: 1, Stop: 1}),
+    ({Step: 3, Try: 3, Parallel: 2, Children: 2}, {Requeue: 3, Late: 1, Pause: 1, Stop: 1}),
+    ({Step: 2, Try: 4, Parallel: 2, Children: 2, Wait: 2, Sleep: 1, Restart: 1}, {Cancel: 3, Notify: 1, Requeue: 1}),
+]
+
+LOOK_ALIKES = {"mail": "sms", "partial": "other partial", "lambda": "other lambda"}
+"""For each function of a step, another one that is easily mistaken for it."""
+
+
+@st.composite
+def cases(draw, released_api=False):
+    """Draws a program and a history. With ``released_api``, they have only what flows could do before they were
+    rebuilt."""
+    drawer = Drawer(lambda least, most: draw(st.integers(least, most)), released_api)
+    return drawer.program(depth=2), drawer.history()
+
+
+class Drawer:
+    """``integer`` draws a number between two bounds, which are included."""
+
+    def __init__(self, integer, released_api):
+        self.integer = integer
+        self.size = 0
+        self.released_api = released_api
+        self.favourite = self.one(*LOOK_ALIKES)
+        """The function of most steps. Most added steps look like it."""
+        statements, incidents = self.one(*THEMES)
+        if self.one(False, True, True):  # More is promised for a history without faults.
+            weight = sum(incidents.values()) // 4
+            incidents = incidents | {kind: weight * its for kind, its in FAULTS.items()}
+        self.statements = _without(statements, Restart) if released_api else statements
+        self.incidents = _without(incidents, Cancel) if released_api else incidents
+
+    def program(self, depth):
+        """Draws a program whose children are nested at most ``depth`` deep."""
+        statements = self.statements if depth else _without(self.statements, Children)
+        return Program(self.block(statements, 1, 2 + depth, depth), self.new(False, True))
+
+    def block(self, statements, least, most, depth):
+        found = []
+        while len(found) < least or (len(found) < most and self.size < MAX_STATEMENTS and self.integer(0, most)):
+            found.append(self.statement(statements, depth))
+        return tuple(found)
+
+    def statement(self, statements, depth):
+        self.size += 1
+        kind = self.weighted(statements) if self.size <= MAX_STATEMENTS else Step
+        if kind is Step:
+            other = self.one(*LOOK_ALIKES, self.new("mail", "named", "coroutine"))
+            return Step(self.one(self.favourite, other), self.behaviour(drops=1))
+        if kind is Added:
+            return Added(
+                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
+                self.new(False, False, True),
+            )
+        if kind is Wait:
+            names = self.one(NAMES[:1], NAMES[1:], self.new(NAMES[:1], NAMES))
+            return Wait(names, self.one(None, 60, HOUR, MONTH, 0), self.new(False, False, True))
+        if kind is Sleep:
+            return Sleep(self.one(60, HOUR, MONTH, 0), self.new(False, False, True))
+        if kind is Parallel:
+            behaviours = self.several(self.behaviour, 1, 3)
+            return Parallel(behaviours, self.one("each", "all", "queue"), self.one(False, False, True))
+        if kind is Children:
+            return Children(self.several(lambda: self.program(depth - 1), 1, depth))
+        if kind is Try:
+            inner = _without(statements, Restart, Nested) | {Try: statements[Try] // 4}
+            body, handler = self.block(inner, 1, 2, depth), self.block(_without(inner, Added), 0, 2, depth)
+            return Try(body, handler, self.one(False, True), Cancel in self.incidents and self.one(False, True))
+        return kind()
+
+    def behaviour(self, drops=0):
+        broken = 10 if Requeue in self.incidents else 1
+        return self.weighted({"works": 24, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
+
+    def history(self):
+        incidents = self.several(self.incident, 1, MAX_INCIDENTS)
+        return History(incidents, self.integer(0, 1000), self.one(False, True))
+
+    def incident(self):
+        kind, after = self.weighted(self.incidents), self.one(*range(10), *range(30))
+        if kind is Crash:
+            return Crash(after, self.one(False, False, True))
+        if kind is Twice:
+            return Twice(after, self.one(0, 0, 0, 100, 2 * HOUR, MONTH))
+        if kind in (Late, Pause):
+            return kind(after, self.one(100, 2 * HOUR, MONTH))
+        if kind is Notify:
+            name, flow, deadline = self.one(*NAMES), self.one(0, 0, 1, 2), self.one(None, None, -1, 1)
+            return Notify(after, name, flow, deadline, self.new(None, None, "first", "first", "second"))
+        if kind is Cancel:
+            return Cancel(after, self.one(0, 0, 1, 2))
+        if kind is Requeue:
+            return Requeue(after, self.one(0, 1, 2), self.one(True, False))
+        return kind(after)
+
+    def several(self, draw_one, least, most):
+        found = []
+        while len(found) < least or (len(found) < most and self.integer(0, most)):
+            found.append(draw_one())
+        return tuple(found)
+
+    def one(self, *values):
+        return values[self.integer(0, len(values) - 1)]
+
+    def new(self, released, *others):
+        """Draws one of the values, of which only the first works with the released API."""
+        return released if self.released_api else self.one(released, *others)
+
+    def weighted(self, weights):
+        return self.one(*(value for value, weight in weights.items() for _ in range(weight)))
+
+
+def _without(weights, *kinds):
+    return {kind: weight for kind, weight in weights.items() if kind not in kinds}

@@ -1,0 +1,105 @@
+"""Compares flows with a plain interpreter of their programs, through histories of faults: see ``model``.
+
+A failure shows a program, a history and a log. To repeat it, add the first two to ``REGRESSIONS``.
+"""
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+
+import postroom
+from postroom.runtime import runtime
+from tests.extensions.flows.model.application import declare
+from tests.extensions.flows.model.histories import (
+    Cancel,
+    Crash,
+    History,
+    LostAnswer,
+    Notify,
+    Outage,
+    Pause,
+    Requeue,
+    Twice,
+)
+from tests.extensions.flows.model.programs import HOUR, MONTH, Children, Parallel, Program, Sleep, Step, Try, Wait
+from tests.extensions.flows.model.strategies import cases
+from tests.extensions.flows.model.world import play
+
+RELEASED_API = not hasattr(postroom, "AsyncRun")
+"""With ``PYTHONPATH`` set to a checkout from before flows were rebuilt, the test shows the faults of that code."""
+
+BROKEN = Program((Step(), Step(behaviour="broken")))
+IDLE = 1000
+"""An incident after this many ticks happens when no event is left."""
+
+REGRESSIONS = {
+    "an async flow catches a timeout": (Program((Wait(seconds=60),), is_async=True), History()),
+    "a flow that is done cannot be cancelled": (
+        Program((Sleep(), Step())),
+        History((Twice(after=18, seconds=HOUR), Cancel(after=12))),
+    ),
+    "a requeued parent retries a child that has failed again meanwhile": (
+        Program((Children((BROKEN,)),)),
+        History((Requeue(IDLE, repair=False),), seed=2),
+    ),
+    "a requeued parent does not repeat a child that was repaired long ago": (
+        Program((Children((BROKEN, Program((Sleep(MONTH),)))),)),
+        History((Requeue(after=36),)),
+    ),
+    "a child that has crashed after its end passes on its result a month later": (
+        Program((Children((Program((Step(),)),)),)),
+        History((Crash(after=20), Pause(seconds=MONTH))),
+    ),
+    "a parent that is interrupted while it cancels a child is still cancelled": (
+        Program((Children((Program((Wait(),)),)),)),
+        History((Crash(after=7), Cancel(), Crash(after=7, executor=True)), seed=1),
+    ),
+    "a requeued parent does not repeat a child that was cancelled long ago": (
+        Program((Children((Program((Step(), Wait())),)),)),
+        History((Cancel(IDLE, flow=1), Pause(IDLE, MONTH), Requeue(IDLE))),
+    ),
+}
+
+ORDER = Program(
+    (
+        Try((Step(behaviour="broken"),), handler=(Parallel(("works", "works")),)),
+        Children((Program((Step(), Sleep())),)),
+        Wait(seconds=HOUR),
+        Wait(("moved",), seconds=HOUR),
+    )
+)
+
+
+@pytest.fixture(autouse=True)
+def _own_queues():
+    snapshot = runtime.swap(runtime.current().copy())
+    declare(RELEASED_API)
+    yield
+    runtime.swap(snapshot)
+
+
+@pytest.mark.parametrize("examples", [300, pytest.param(3000, marks=pytest.mark.slow)])
+def test_any_program_survives_any_history(examples):
+    passed = set()
+
+    @settings(
+        max_examples=examples, derandomize=True, database=None, deadline=None, suppress_health_check=HealthCheck
+    )
+    @given(cases(RELEASED_API))
+    def check(case):
+        if case not in passed:  # Hypothesis draws many cases more than once.
+            play(*case)
+            passed.add(case)
+
+    check()
+
+
+@pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
+@pytest.mark.parametrize("interval", [7, pytest.param(1, marks=pytest.mark.slow)])
+def test_an_order_survives_a_fault_at_any_point(fault, interval):
+    for after in range(0, play(ORDER, History((Notify(),))).all_ticks, interval):
+        play(ORDER, History((Notify(), fault(after))))
+
+
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_regression(name):
+    play(*REGRESSIONS[name])
