@@ -49,6 +49,10 @@ REGRESSIONS = {
         Program((Children((Program((Step(),)),)),)),
         History((Crash(after=20), Pause(seconds=MONTH))),
     ),
+    "a delivery does not start from the top after its copy has ended the flow": (
+        Program((Step(behaviour="flaky"), Step(behaviour="drops"))),
+        History((Twice(after=4),), seed=343),
+    ),
     "a parent that is interrupted while it cancels a child is still cancelled": (
         Program((Children((Program((Wait(),)),)),)),
         History((Crash(after=7), Cancel(), Crash(after=7, executor=True)), seed=1),
