@@ -12,6 +12,7 @@ from tests.extensions.flows.model.application import declare
 from tests.extensions.flows.model.histories import (
     Cancel,
     Crash,
+    Deploy,
     History,
     LostAnswer,
     Notify,
@@ -20,7 +21,18 @@ from tests.extensions.flows.model.histories import (
     Requeue,
     Twice,
 )
-from tests.extensions.flows.model.programs import HOUR, MONTH, Children, Parallel, Program, Sleep, Step, Try, Wait
+from tests.extensions.flows.model.programs import (
+    HOUR,
+    MONTH,
+    Added,
+    Children,
+    Parallel,
+    Program,
+    Sleep,
+    Step,
+    Try,
+    Wait,
+)
 from tests.extensions.flows.model.strategies import cases
 from tests.extensions.flows.model.world import play
 
@@ -107,3 +119,9 @@ def test_an_order_survives_a_fault_at_any_point(fault, interval):
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_regression(name):
     play(*REGRESSIONS[name])
+
+
+@pytest.mark.xfail(reason="EventCancelled is raised at the added step, outside the try, so nothing is refunded")
+def test_a_flow_compensates_after_a_deploy_has_added_a_step():
+    program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
+    play(program, History((Deploy(IDLE), Cancel(IDLE))), known_faults=True)

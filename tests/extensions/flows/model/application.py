@@ -124,6 +124,7 @@ class Function:
             raise
         except EventCancelled:
             self.journal.observe(where, CANCELLED)
+            self.journal.has_cancelled_added_step |= isinstance(node, Added)
             raise
         self.journal.observe(where, outcome)
         return outcome

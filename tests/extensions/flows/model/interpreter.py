@@ -78,7 +78,8 @@ class Interpreter:
         dead = flow.id in self.letters
         # A compensation that fails is a dead letter too.
         has_ended = not isinstance(ending, Blocked) and not (dead and isinstance(ending, Failure | Refused))
-        if has_ended and (flow.cancelled is not None or call.cancelled or (call.may_be_cancelled and not flow.done)):
+        # A flow that has no operation left when it is cancelled ends normally.
+        if has_ended and (call.cancelled or (call.may_be_cancelled and not flow.done)):
             ending = Cancellation()
         self.compare(name, ending, dead)
         if isinstance(ending, Blocked) and not call.cancelled:
@@ -264,6 +265,8 @@ class Call:
         name, value = outcome if len(node.names) > 1 else (node.names[0], outcome)
         assert name in first, f"{where} gives {outcome}, but no such notification is left"
         assert value == first[name][0], f"{where} gives {outcome} instead of {first[name][0]}"
+        is_too_late = self.flow.cancelled is not None and self.flow.cancelled < first[name][1] and not self.cancelled
+        assert not is_too_late, f"{where} gives {outcome}, which was published after the cancellation"
         self.taken[name] += 1
         return outcome
 

@@ -100,6 +100,7 @@ class Journal:
         self.requeued_jobs = set()
         """The items on another queue whose own dead letter was requeued."""
         self.repaired = False
+        self.has_cancelled_added_step = False
         self.faults = 0
         self.crashes = 0
         self._unstored = {}
