@@ -93,7 +93,7 @@ def _own_queues():
     runtime.swap(snapshot)
 
 
-@pytest.mark.parametrize("examples", [300, pytest.param(3000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=pytest.mark.slow)])
 def test_any_program_survives_any_history(examples):
     passed = set()
 

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow
+from postroom.queues import registry
 
 from . import mail, sms
 from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position
@@ -13,18 +14,19 @@ from .programs import HOUR, Added, Children, Nested, Parallel, Restart, Sleep, S
 
 ORDER = 7
 LIMITS = {"max_attempts": MAX_ATTEMPTS, "max_crashes": MAX_ATTEMPTS, "backoff": 1}
-FLOWS = {False: Queue("plain", str, **LIMITS), True: Queue("async", str, **LIMITS)}
-JOBS = Queue("jobs", str, **LIMITS)
+FLOWS = {False: "model_plain", True: "model_async"}
+"""The queues of the flows, by whether they are async."""
+JOBS = "model_jobs"
 
 
 def declare(released_api=False):
     """Declares the workers. The payload of a flow is its name and its number of restarts, as in ``f/0``."""
 
-    @assign_queue(JOBS)
+    @assign_queue(Queue(JOBS, str, **LIMITS))
     def job(where: str):
         return item(where)
 
-    @flow(FLOWS[False])
+    @flow(Queue(FLOWS[False], str, **LIMITS))
     def plain(run, payload: str):
         try:
             Function(run, payload).call().send(None)  # Nothing suspends this coroutine.
@@ -33,7 +35,7 @@ def declare(released_api=False):
 
     if not released_api:
 
-        @flow(FLOWS[True], timeout=24 * HOUR)  # No pause of a history may end a step.
+        @flow(Queue(FLOWS[True], str, **LIMITS), timeout=24 * HOUR)  # No pause of a history may end a step.
         async def asynchronous(run, payload: str):
             return await Function(run, payload).call()
 
@@ -147,9 +149,9 @@ class Function:
                 options = {"return_exceptions": node.return_exceptions}
                 if node.how == "all":
                     return run.all(*(partial(item, each) for each in items), **options)
-                return run.each(JOBS if node.how == "queue" else item, items, **options)
+                return run.each(registry.queue(JOBS) if node.how == "queue" else item, items, **options)
             case Children():
-                queue = FLOWS[node.programs[0].is_async]
+                queue = registry.queue(FLOWS[node.programs[0].is_async])
                 names = [f"{where}[{index}]" for index in range(len(node.programs))]
                 for name, program in zip(names, node.programs, strict=True):
                     its = type(program)(program.body, node.programs[0].is_async)

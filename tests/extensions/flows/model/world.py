@@ -1,6 +1,7 @@
 """Plays a history: it schedules the attempts, moves the clock, injects the faults, and acts as the operator."""
 
 import itertools
+import json
 import logging
 import random
 import time
@@ -85,7 +86,7 @@ class World:
         self.table = self.broker.results
         self.history = history
         self.journal = Journal.current = Journal(self.tick)
-        self.journal.flows["f"] = self.root = Flow(program, FLOWS[program.is_async].name)
+        self.journal.flows["f"] = self.root = Flow(program, FLOWS[program.is_async])
         self.consumer = Consumer(self.broker, self.journal)
         self.dice = random.Random(history.seed)
         self.switching = self.dice.choice([0.0, 0.1, 0.3, 0.6]) if history.seed else 0.0
@@ -437,8 +438,8 @@ class World:
         self.journal.note(f"requeues {event_id}")
         self.journal.repaired |= repair
         self.journal.requeues.append(event_id)
-        jobs = self.broker.queue(JOBS.name).dead
-        self.journal.requeued_jobs.update(JOBS.codec.decode(each.body) for each in jobs if each.id == event_id)
+        jobs = self.broker.queue(JOBS).dead
+        self.journal.requeued_jobs.update(json.loads(each.body) for each in jobs if each.id == event_id)
         for name in self.broker.queues():
             self.broker.sweep_dead(
                 name, lambda each: SweepAction.REQUEUE if each.id == event_id else SweepAction.KEEP
