@@ -28,6 +28,7 @@ from tests.extensions.flows.model.programs import (
     Children,
     Parallel,
     Program,
+    Restart,
     Sleep,
     Step,
     Try,
@@ -64,6 +65,10 @@ REGRESSIONS = {
     "a delivery does not start from the top after its copy has ended the flow": (
         Program((Step(behaviour="flaky"), Step(behaviour="drops"))),
         History((Twice(after=4),), seed=343),
+    ),
+    "a delivery does not replay the next turn that its copy has begun": (
+        Program((Step(), Restart(), Wait())),
+        History((Twice(),), seed=871),
     ),
     "a parent that is interrupted while it cancels a child is still cancelled": (
         Program((Children((Program((Wait(),)),)),)),

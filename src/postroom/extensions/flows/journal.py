@@ -72,9 +72,10 @@ class Journal:
             self._continue(Amends(self._lease))
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
         label = f"flow {definition.queue.name!r} {self.id}"
-        self.history = History(label, self._results.steps_of(self.id), self.record.turn)
-        if self.record.instance != self._lease:  # otherwise this delivery has begun the flow
-            # Another delivery may have taken the flow over, ended it and deleted its rows before they were read.
+        rows = self._results.steps_of(self.id)
+        self.history = History(label, rows, self.record.turn)
+        if rows or self.record.instance != self._lease:  # otherwise this delivery has just begun the flow
+            # Another delivery may have taken the flow over, and ended or restarted it before the rows were read.
             self.refresh()
 
     @property
