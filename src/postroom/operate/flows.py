@@ -120,8 +120,9 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | N
     after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
     if after is None or action is not Action.ARM:
         raise has_gone_on
-    if stored.record.suspension.items:
-        store.abandon(flow_id, stored.record.suspension.operation)
+    for row in rows:
+        if stored.record.suspension.items and row.step == stored.record.suspension.operation:
+            store.abandon(flow_id, row.step, row.source)
     store.arm(flow_id, after)
     if stored.state is FlowState.DEAD:
         broker.sweep_dead(queue, lambda letter: SweepAction.DROP if letter.id == flow_id else SweepAction.KEEP)

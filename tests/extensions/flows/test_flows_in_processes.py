@@ -79,8 +79,8 @@ def test_a_slow_parallel_step_holds_up_no_notification(stage):
 def test_a_notification_that_waits_in_the_outbox_beats_the_timeout(stage):
     with closing(sys.modules[APP].connect()) as connection, connection:
         notify_flow("orders", "paid", "paid", 20, connection=connection)
-    for event in ("paid", "unpaid"):
-        queue_json_publish("orders", 0.2, event_id=event)
+    for event, timeout in (("paid", 0), ("unpaid", 0.2)):
+        queue_json_publish("orders", timeout, event_id=event)
     stage.consumer("--queue", "orders", app=APP)
 
     def timers_were_postponed():

@@ -81,7 +81,7 @@ class Execution:
         self._latest_operation = ""
         self._cancellation: EventCancelled | None = None
         self._latest_deadline = 0.0
-        self._outside = self._open_transactions()  # those of a test
+        self._outside = self._open_transactions()  # those of a TestCase do not count as atomic() around a step
 
     # Guarding the operations
 
@@ -178,7 +178,7 @@ class Execution:
         self._attempt.restart_time_limit(step.options.timeout)
         if not self.reports_progress:
             self._attempt.events[0].progress(text=step.name)
-            self.reports_progress = False
+            self.reports_progress = False  # our own report has just set it
 
     def encode(self, step: Step, value: Any) -> Encoded:
         """Returns a step's result as it is stored. A result that does not fit fails the flow at once."""

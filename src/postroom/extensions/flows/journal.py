@@ -26,7 +26,7 @@ from .store import FlowStore
 log = logging.getLogger("postroom")
 
 STALL_TIMEOUT: Final = 7200.0
-"""Seconds without a finished step after which another event may take over a flow. No retry waits for over an hour."""
+"""Seconds without a write after which a duplicate start takes over a flow. No retry waits for over an hour."""
 STALL_CHECK_INTERVAL: Final = 600.0
 """Seconds after which a duplicate event checks again whether it is needed."""
 REMEMBERED_NOTIFICATIONS: Final = 100
@@ -52,8 +52,8 @@ class Ended(Exception):
 
 class Journal:
     """Claims the flow for an attempt's event, and loads its ``history``. Raises LeaveFunction if the event may not
-    run the flow, and Ended if the flow is done. Every write is fenced: if another delivery has claimed the flow
-    meanwhile, it raises LeaveFunction."""
+    run the flow, and Ended if the flow is done. New checkpoints and changes of the flow's state are fenced: if
+    another delivery has claimed the flow meanwhile, they raise LeaveFunction."""
 
     def __init__(self, definition: Definition, attempt: Attempt) -> None:
         self._definition = definition
@@ -68,7 +68,10 @@ class Journal:
         self._unwritten: list[str] = []
         self._stored = self._claim()
         if self.record.forget:
-            self._results.forget_named(self.id, self.record.forget)
+            # If this delivery stalls here, it must not delete what a later one has stored under the same names.
+            latest = self._results.latest_change(self.id)
+            self.refresh()
+            self._results.forget_named(self.id, self.record.forget, latest + 0.0004)
             self._continue(Amends(self._lease))
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
         label = f"flow {definition.queue.name!r} {self.id}"

@@ -3,7 +3,7 @@
 Brokers deliver events twice, late and out of order, so every event of a flow has a *token*, and only one token runs
 the flow at a time. A *start* is an event that somebody has published. A *wake-up* is published by Postroom for one
 suspension, and each has a token of its own. An event is *responsible* for a flow if it is its runner, or a wake-up
-for its current suspension. Only such an event may change the flow, and one that was ignored never becomes
+for its current suspension. Only such an event runs the function, and one that was ignored never becomes
 responsible.
 
     input       no row     RUNNING           WAITING, SLEEPING     DEAD             DONE, CANCELLED
@@ -24,11 +24,13 @@ responsible.
     Cancel      CANCELLED  flagged; if taken flagged, arm          flagged
                 (a child)  over: WAITING, arm
     Rewind                                   WAITING, arm          WAITING, arm
-    Buried                 DEAD, report      DEAD, report
-    Dropped                CANCELLED, report CANCELLED, report     CANCELLED, report
+    Buried      report     DEAD, report      DEAD, report          DEAD, report
+    Dropped     report     CANCELLED, report CANCELLED, report     CANCELLED, report
 
 ``Suspends``, ``Restarts``, ``Amends`` and ``Returns`` come from the running function, and count only while its
-delivery holds the lease. ``Buried`` and ``Dropped`` count only for a responsible event.
+delivery holds the lease; otherwise the event is postponed. ``Restarts`` ends a flow that has compensated. ``Buried``
+and ``Dropped`` count only for a responsible event, or without a row for a start. A late copy of the first start does
+not resume a dead flow.
 """
 
 from enum import Enum, auto

@@ -48,7 +48,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     event: Message | None = None
     """The template for wake-ups."""
     step: str = ""
-    """The step whose items the flow waits for."""
+    """The awaited operation, or ``NOTIFIED`` and a name, where an earlier version reads it."""
     lease: str = ""
     """Unique for each delivery that claims the flow. While the flow is suspended, it identifies the suspension."""
     previous: str = ""

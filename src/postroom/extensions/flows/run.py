@@ -99,7 +99,7 @@ class Run(_Operations):
         return self._inline(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Runs a step in a transaction of Django's database that also stores the checkpoint. So the function's writes
+        """Runs a step in a transaction of Django's database that also stores its result. So the function's writes
         to that database, and its publishes, take effect exactly once, even if the process is killed."""
         result: T = self._inline(function, args, kwargs, once=True)
         return result

@@ -19,9 +19,9 @@ from postroom.wire.reply import WrongReply
 
 from .functions import as_json
 from .machine import Action, Cancel
-from .messages import Cancellation, Notification, Signal, Timer, message_for
+from .messages import Cancellation, Notification, Signal, Timeout, Timer, message_for
 from .record import NOTIFIED, Stored
-from .store import PRECISION, FlowStore
+from .store import FlowStore, seconds_until
 
 MAX_NAME_LENGTH: Final = 128
 
@@ -114,10 +114,11 @@ def receive(queue: str, event: Message, signal: Signal) -> None:
         if suspension.until is None:
             return  # the flow was rewound
         if isinstance(signal, Timer):
-            if suspension.until - current().clock() <= PRECISION and _waits_in_outbox(store, suspension.until):
-                store.set_timer(flow, stored.record, OUTBOX_INTERVAL)
-            else:
-                store.arm(flow, stored)
+            left = seconds_until(suspension.until) or OUTBOX_INTERVAL * _waits_in_outbox(store, suspension.until)
+            if left:
+                store.set_timer(flow, stored.record, left)
+            else:  # the timeout queues up behind the flow's notifications
+                store.publish(store.signals, lambda: [message_for(Timeout(flow, signal.lease))])
             return
         if not store.is_notified(flow, stored.record):
             deadline = msgspec.json.encode(suspension.until)

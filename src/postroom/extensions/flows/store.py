@@ -21,7 +21,7 @@ from postroom.wire.message import Message, new_id
 from .failure import CANCELLED, Failure
 from .fingerprint import details_in
 from .machine import Action, Input, transition, wake_up_token
-from .messages import TIMER_PREFIX, Cancellation, Timeout, Timer, message_for
+from .messages import TIMER_PREFIX, Cancellation, Timer, message_for
 from .record import NOTIFIED, SUSPENDED, Record, Stored, stored_in
 from .step_key import StepKey, item_id
 
@@ -87,19 +87,11 @@ class FlowStore:
             self._wake(flow, record)
         elif suspension.until is None:
             return
-        elif (left := suspension.until - runtime.current().clock()) <= PRECISION:
-            self.expire(flow, stored)
         elif stored.state is FlowState.SLEEPING:
-            self._wake(flow, record, left, stored.runner if first else "")
+            left = seconds_until(suspension.until)
+            self._wake(flow, record, left, stored.runner if first and left else "")
         else:
-            self.set_timer(flow, record, left)
-
-    def expire(self, flow: str, stored: Stored) -> None:
-        """Ends a sleep that is over. The timeout of a wait queues up behind the flow's notifications instead."""
-        if stored.state is FlowState.SLEEPING:
-            self._wake(flow, stored.record)
-        else:
-            self.publish(self.signals, lambda: [message_for(Timeout(flow, stored.record.lease))])
+            self.set_timer(flow, record, seconds_until(suspension.until))
 
     def set_timer(self, flow: str, record: Record, seconds: float) -> None:
         event_id = timer_id(flow, record, record.suspension.operation)
@@ -200,10 +192,15 @@ class FlowStore:
         # Failed items before ``start`` may have been deleted since this process saw them.
         return start == 1 or self.results.count_items(flow, step) >= count
 
-    def abandon(self, flow: str, step: str) -> None:
-        """Gives up a parallel step: its child flows are cancelled, and its items that have not started never do."""
+    def abandon(self, flow: str, step: str, source: str | None = None) -> None:
+        """Gives up a parallel step: its child flows are cancelled, and its items that have not started never do.
+        With ``source``, a later step that has the same name is left alone."""
         row = self.results.one(flow, step)
-        if row is None or row.state not in (StepState.RESERVED, StepState.STARTED):
+        if (
+            row is None
+            or row.state not in (StepState.RESERVED, StepState.STARTED)
+            or source not in (None, row.source)
+        ):
             return
         details = details_in(row.source)
         if details.children:
@@ -212,6 +209,12 @@ class FlowStore:
             signals = [Cancellation(item_id(details.seed, item), child=True) for item in sorted(missing)]
             self.publish(details.children + SIGNALS_SUFFIX, lambda: [message_for(each) for each in signals])
         self.results.change_step(flow, step, row.state, StepState.FAILED, msgspec.json.encode(CANCELLED))
+
+
+def seconds_until(moment: float) -> float:
+    """Returns the seconds until a sleep or a timeout ends, or 0 if it is over."""
+    left = moment - runtime.current().clock()
+    return left if left > PRECISION else 0.0
 
 
 def timer_id(flow: str, record: Record, operation: str) -> str:

@@ -218,11 +218,12 @@ class Results:
         """Deletes the rows of all steps, or of those whose names begin with ``prefix``. The event's own row stays."""
         self._change(_DELETE + "step <> '' AND substr(step, 1, %s) = %s", self._queue, event, len(prefix), prefix)
 
-    def forget_named(self, event: str, steps: Sequence[str]) -> None:
-        """Deletes these steps with their items."""
+    def forget_named(self, event: str, steps: Sequence[str], until: float = 1e18) -> None:
+        """Deletes these steps with their items, except rows whose time is after ``until``."""
         for first in range(0, len(steps), MAX_IDS_PER_STATEMENT):
             some = steps[first : first + MAX_IDS_PER_STATEMENT]
-            self._change(_DELETE + f"step IN ({', '.join(['%s'] * len(some))})", self._queue, event, *some)
+            marks = ", ".join(["%s"] * len(some))
+            self._change(_DELETE + f"at <= %s AND step IN ({marks})", self._queue, event, until, *some)
 
     def forget_items(self, event: str, step: str, last: int) -> None:
         """Deletes a step's items up to number ``last``."""
