@@ -126,7 +126,7 @@ def test_regression(name):
     play(*REGRESSIONS[name])
 
 
-@pytest.mark.xfail(reason="EventCancelled is raised at the added step, outside the try, so nothing is refunded")
 def test_a_flow_compensates_after_a_deploy_has_added_a_step():
     program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
-    play(program, History((Deploy(IDLE), Cancel(IDLE))), known_faults=True)
+    journal = play(program, History((Deploy(IDLE), Cancel(IDLE)))).journal
+    assert any(".except" in where for where in journal.executions)

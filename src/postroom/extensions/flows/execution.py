@@ -132,6 +132,12 @@ class Execution:
         """Whether EventCancelled has yet to be raised."""
         return self._cancellation is None and bool(self.journal.record.cancellation)
 
+    @property
+    def _cancels_next_step(self) -> bool:
+        """A step that a deploy has inserted runs even in a cancelled flow, which must get back to where it was, and
+        to the ``except`` that compensates there."""
+        return self.is_cancelled and not self._history.is_replaying
+
     def _check_cancelled(self, name: str, is_over: bool = False) -> None:
         """Raises EventCancelled where it was raised before, or else at the first operation that is not over."""
         if not self.is_cancelled or (is_over and name != self.journal.record.cancelled_at):
@@ -166,7 +172,9 @@ class Execution:
         unique += f" {self._history.occurrence(step.call)}"
         step.key, step.source = blake2b(unique.encode(), digest_size=16).hexdigest(), step.call.source()
         # A transaction that has committed is a finished step, even if its process died before the checkpoint.
-        if self.is_cancelled and not (step.once and has_committed(self.definition.using, self._key(step), step.key)):
+        if self._cancels_next_step and not (
+            step.once and has_committed(self.definition.using, self._key(step), step.key)
+        ):
             # The checkpoint keeps the name from being given to a later step, which would then be cancelled too.
             self.journal.checkpoint(step.name, StepState.CANCELLED, step.source.text(), b"null")
             self._check_cancelled(step.name)
@@ -257,7 +265,7 @@ class Execution:
         else:
             events = None
         missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
-        if self.is_cancelled and (missing or name == journal.record.cancelled_at):
+        if (missing and self._cancels_next_step) or (self.is_cancelled and name == journal.record.cancelled_at):
             # This is recorded first, because a replay would take the cancelled children for ordinary failures.
             if name != journal.record.cancelled_at:
                 journal.cancel_at(name)

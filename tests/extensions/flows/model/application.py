@@ -126,7 +126,6 @@ class Function:
             raise
         except EventCancelled:
             self.journal.observe(where, CANCELLED)
-            self.journal.has_cancelled_added_step |= isinstance(node, Added)
             raise
         self.journal.observe(where, outcome)
         return outcome
@@ -139,6 +138,7 @@ class Function:
                 self.journal.behaviours[where] = node.behaviour
                 return self.step(node.function, ORDER)
             case Added():
+                self.journal.added.add(where)
                 self.flow.has_shifted_calls |= node.function == "mail"
                 return self.step(node.function, ORDER + (node.function == "mail"))
             case Nested():

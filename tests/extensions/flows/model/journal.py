@@ -100,7 +100,8 @@ class Journal:
         self.requeued_jobs = set()
         """The items on another queue whose own dead letter was requeued."""
         self.repaired = False
-        self.has_cancelled_added_step = False
+        self.added = set()
+        """The steps that a deploy has added. They run even in a cancelled flow, on its way to where it waited."""
         self.faults = 0
         self.crashes = 0
         self._unstored = {}
@@ -159,7 +160,7 @@ class Journal:
             self.require(all(each.key == execution.key for each in earlier), f"the key of {where} changes")
             others = (each for at, its in self.executions.items() if at != where for each in its)
             self.require(all(each.key != execution.key for each in others), f"{where} has the key of another step")
-        if flow.cancelled is not None and flow.cancelled < actor.began:
+        if flow.cancelled is not None and flow.cancelled < actor.began and where not in self.added:
             operation = where.rpartition("[")[0] if where.endswith("]") else where
             is_compensation = flow.compensates and self.outcomes.get(operation) != CANCELLED
             # If a flow was interrupted after it published items, only its next run knows that it has to stop them.

@@ -40,20 +40,15 @@ _numbers = itertools.count()
 """Each history has a flow of another id, because a process caches what it knows about flows."""
 
 
-def play(program, history, known_faults=False):
+def play(program, history):
     """Runs the program through the history, and then to its end. Returns the world. Raises AssertionError, with a log
-    of what has happened, if a promise is broken.
-
-    One fault is known, and is raised only with ``known_faults``: EventCancelled is raised at a step that a deploy has
-    added, instead of at the later operation where the flow waits."""
+    of what has happened, if a promise is broken."""
     with open_room(), _simulated_time(broker()):
         world = World(program, history)
         try:
             with world.connected():
                 world.run()
         except AssertionError as error:
-            if world.journal.has_cancelled_added_step and not known_faults:
-                return world
             error.add_note("\n".join(world.journal.lines[-300:]))
             raise
     return world
