@@ -17,12 +17,15 @@ from benchmarks.soaks.chaos.history import (
     Harm,
     Letter,
     Publish,
+    Reached,
     Requeue,
     State,
+    StepBegan,
     Trouble,
     result_of,
 )
 from benchmarks.soaks.chaos.plan import Plan
+from benchmarks.soaks.chaos.programs import COMPENSATION, TIMED_OUT, Operation, Step
 from benchmarks.soaks.chaos.workloads import Workload
 
 ONE, TWO, PUBLISHER, RELAY = "consumer-1", "consumer-2", "publisher-1", "relay-1"
@@ -289,3 +292,215 @@ def test_a_report_has_the_command_the_faults_and_the_events_concerned():
     for part in ("make soak CASE=chaos BROKER=postgresql SEED=7", "/logs", "a_fault", "twice", f"attempt 1 on {TWO}"):
         assert part in text
     assert "good" not in text
+
+
+STEP, ONCE = Operation("step"), Operation("step", once=True)
+WAIT = Operation("wait", seconds=10)
+
+
+class FlowStory(Story):
+    """Builds the history of the flow "f", which is published at time 0."""
+
+    def __init__(self, *operations, broker="postgresql", **options):
+        super().__init__(broker)
+        self.publish("f", operations=list(operations), **options)
+
+    def step(self, place, at, outcome="done", node=ONE, item=0, effect=False):
+        step, run = Step("f", place if isinstance(place, tuple) else (place,), item), str(len(self.records))
+        self.records.append(StepBegan(at, step, run, node, EXECUTOR))
+        if outcome != "killed":
+            self.records.append(Ended(at + 0.5, run, outcome))
+        if effect:
+            self.state.effects[step.name] = self.state.effects.get(step.name, 0) + 1
+        return self
+
+    def reach(self, index, at):
+        self.records.append(Reached(at, "f", (index,)))
+        return self
+
+    def notify(self, value, at, **options):
+        return self.publish(f"notification-{at}", at, key=value, notifies="f", **options)
+
+    def requeue(self, at):
+        self.records.append(Requeue(at, "f"))
+        return self
+
+    def returns(self, *values):
+        self.state.results["f"] = ("done", list(values))
+        return self
+
+
+class TestTheEndOfAFlow:
+    def test_a_flow_ends(self):
+        assert FlowStory(STEP).step(0, 1).returns("f:0").broken() == []
+        assert FlowStory(STEP).step(0, 1).broken() == ["flow_lost"]
+
+    def test_a_failover_may_lose_only_a_start_that_the_replica_lacked(self):
+        assert FlowStory(STEP, at=11).fault(Harm.REWIND, 10, 12).broken() == []
+        assert FlowStory(STEP, at=9).fault(Harm.REWIND, 10, 12).broken() == ["flow_lost"]
+
+    def test_a_start_that_was_rolled_back_does_not_run(self):
+        assert FlowStory(STEP, outcome="rolled back").broken() == []
+        assert FlowStory(STEP, outcome="rolled back").step(0, 1).broken() == ["flow_phantom"]
+
+    @pytest.mark.parametrize(
+        ("result", "broken"),
+        [(["f:0#1", "f:0#2"], []), (["f:0#2", "f:0#1"], ["flow_result"]), (["f:0#1"], ["flow_result"])],
+    )
+    def test_the_result_has_those_of_all_steps_in_order(self, result, broken):
+        story = FlowStory(Operation("each", items=2)).step(0, 1, item=2).step(0, 2, item=1)
+        assert story.returns(*result).broken() == broken
+
+    def test_no_step_is_skipped(self):
+        assert FlowStory(STEP, STEP).step(1, 1).returns("f:0", "f:1").broken() == ["flow_result"]
+
+    def test_only_a_final_failure_buries(self):
+        assert FlowStory(STEP).step(0, 1, "buried").dead("f").broken() == []
+        assert FlowStory(STEP).step(0, 1, "failed").dead("f").broken() == ["flow_buried"]
+
+    def test_crashes_need_their_faults(self):
+        story = FlowStory(STEP).step(0, 1, "killed").dead("f", crashes=1)
+        assert story.broken() == ["flow_buried"]
+        assert story.fault(Harm.KILL_EXECUTOR, 1.2, nodes=[ONE], pid=EXECUTOR).broken() == []
+
+    def test_a_dead_flow_has_a_dead_letter(self):
+        story = FlowStory(STEP).step(0, 1, "buried")
+        story.state.results["f"] = ("dead", None)
+        assert story.broken() == ["flow_buried", "flow_lost"]
+
+    def test_a_requeue_resumes_a_dead_flow_unless_a_fault_hits_it(self):
+        story = FlowStory(STEP).step(0, 1, "buried").requeue(20).dead("f")
+        assert story.fault(Harm.KILL, 2, nodes=[PUBLISHER]).broken() == ["flow_buried"]
+        assert story.fault(Harm.KILL, 20.1, nodes=[PUBLISHER]).broken() == []
+
+    @pytest.mark.parametrize("event", ["f", "step-of-a-child"])
+    def test_no_checkpoint_is_left(self, event):
+        story = FlowStory(STEP).step(0, 1).returns("f:0")
+        story.state.checkpoints[event] = ["work"]
+        assert story.broken() == ["checkpoints_left"]
+
+    def test_a_notification_is_kept_only_for_a_flow_that_never_began(self):
+        done, cancelled = FlowStory(STEP).step(0, 1).returns("f:0"), FlowStory(STEP).cancel("f", 1, True)
+        done.state.checkpoints = cancelled.state.checkpoints = {"f": ["?go"]}
+        assert (done.broken(), cancelled.broken()) == (["checkpoints_left"], [])
+
+
+class TestSteps:
+    def twice(self, outcome="done"):
+        return FlowStory(STEP).step(0, 21, outcome).step(0, 60, node=TWO).returns("f:0")
+
+    def test_a_second_run_needs_a_reason(self):
+        assert self.twice().broken() == ["step_repeated"]
+        assert self.twice("failed").broken() == []
+        assert self.twice("buried").broken() == ["step_repeated"]
+        assert self.twice("buried").requeue(50).broken() == []
+        assert self.twice().requeue(50).broken() == ["step_repeated"]
+
+    @pytest.mark.parametrize("harm", [Harm.KILL, Harm.KILL_EXECUTOR, Harm.DISCONNECT, Harm.EXPIRE, Harm.REWIND])
+    def test_a_fault_is_one_only_before_the_checkpoint(self, harm):
+        assert self.twice().fault(harm, 21.6, nodes=[ONE], pid=EXECUTOR).broken() == []
+        assert self.twice().fault(harm, 21.6, nodes=[TWO]).broken() == ["step_repeated"]
+        assert self.twice().fault(harm, 40, nodes=[ONE], pid=EXECUTOR).broken() == ["step_repeated"]
+
+    def test_one_fault_explains_one_run(self):
+        assert self.twice().step(0, 70).fault(Harm.KILL, 21.6, nodes=[ONE]).broken() == ["step_repeated"]
+
+    @pytest.mark.parametrize(("until", "broken"), [(22, ["step_repeated"]), (29.5, [])])
+    def test_a_stop_cuts_a_step_only_after_its_grace(self, until, broken):
+        assert self.twice("killed").fault(Harm.STOP, 21.1, until, [ONE]).broken() == broken
+
+    def test_two_consumers_hold_a_step_only_if_a_fault_has_duplicated_its_event(self):
+        story = FlowStory(STEP).step(0, 21).step(0, 21.2, node=TWO).returns("f:0")
+        assert story.fault(Harm.KILL, 10, nodes=[PUBLISHER]).broken() == ["step_repeated"]
+        assert story.fault(Harm.KILL, 10, nodes=[ONE]).broken() == []
+
+    def late(self):
+        return FlowStory(STEP, STEP).step(0, 21).step(1, 22, node=TWO).step(0, 30).returns("f:0", "f:1")
+
+    @pytest.mark.parametrize("harm", [Harm.KILL, Harm.KILL_EXECUTOR, Harm.DISCONNECT])
+    def test_a_step_never_runs_after_a_later_one(self, harm):
+        assert self.late().fault(harm, 21.6, nodes=[ONE], pid=EXECUTOR).broken() == ["step_order"]
+
+    def test_unless_a_failover_has_lost_its_checkpoint(self):
+        assert self.late().fault(Harm.REWIND, 20, 23).broken() == []
+        assert self.late().fault(Harm.REWIND, 22.1, 23).broken() == ["step_order"]
+
+    def test_or_its_consumer_was_frozen_while_another_took_over(self):
+        assert self.late().fault(Harm.EXPIRE, 21.6, 29.9, [ONE]).broken() == []
+
+    def test_a_parent_waits_for_its_child(self):
+        story = FlowStory(Operation("child", operations=[STEP]), STEP).step(1, 1).step((0, 0), 2)
+        assert story.returns("f:0.0", "f:1").broken() == ["step_order"]
+
+    def test_once_has_exactly_one_effect_whatever_the_faults(self):
+        story = FlowStory(ONCE).step(0, 1).fault(Harm.KILL, 1.5).fault(Harm.KILL, 2.5).returns("f:0")
+        assert story.broken() == ["step_once"]
+        assert story.step(0, 2, effect=True).broken() == []
+        assert story.step(0, 3, effect=True).broken() == ["step_once"]
+
+
+class TestWaits:
+    def waits(self, value, **options):
+        return FlowStory(WAIT, STEP, **options).reach(0, 1).reach(0, 30).step(1, 30).returns(value, "f:1")
+
+    @pytest.mark.parametrize("transaction", [False, True])
+    def test_a_notification_that_is_committed_before_the_deadline_wins(self, transaction):
+        assert self.waits("yes").notify("yes", 10, transaction=transaction).broken() == []
+        story = self.waits(TIMED_OUT, broker="rabbitmq").notify("yes", 10, transaction=transaction)
+        assert story.fault(Harm.KILL, 10.5).broken() == ["notification"]
+
+    def test_a_later_one_may_win_or_lose(self):
+        assert self.waits("yes").notify("yes", 12).broken() == []
+        assert self.waits(TIMED_OUT).notify("yes", 12).broken() == []
+
+    def test_a_failover_may_lose_it(self):
+        assert self.waits(TIMED_OUT).notify("yes", 5).fault(Harm.REWIND, 4, 6).broken() == []
+        assert self.waits(TIMED_OUT).notify("yes", 3).fault(Harm.REWIND, 4, 6).broken() == ["notification"]
+
+    @pytest.mark.parametrize(("transaction", "broken"), [(True, []), (False, ["notification"])])
+    def test_a_timeout_cannot_see_the_outbox_of_a_database_that_is_down(self, transaction, broken):
+        story = self.waits(TIMED_OUT, broker="rabbitmq").notify("yes", 5, transaction=transaction)
+        assert story.fault(Harm.DISCONNECT, 5.1, 12).broken() == broken
+
+    def test_one_that_was_rolled_back_never_arrives(self):
+        assert self.waits(TIMED_OUT).notify("yes", 5, outcome="rolled back").broken() == []
+        assert self.waits("yes").notify("yes", 5, outcome="rolled back").broken() == ["notification"]
+
+    def test_copies_with_one_event_id_end_one_wait(self):
+        story = FlowStory(WAIT, WAIT).reach(0, 1).reach(1, 3).notify("yes", 2).notify("yes", 4)
+        assert story.returns("yes", TIMED_OUT).broken() == []
+        assert story.returns("yes", "yes").broken() == ["notification"]
+
+    @pytest.mark.parametrize(("operation", "result"), [(WAIT, [TIMED_OUT]), (Operation("sleep", seconds=10), [])])
+    @pytest.mark.parametrize(("at", "broken"), [(11, []), (10, ["flow_early"])])
+    def test_a_sleep_or_a_timeout_does_not_end_early(self, operation, result, at, broken):
+        assert FlowStory(operation, STEP).reach(0, 1).step(1, at).returns(*result, "f:1").broken() == broken
+
+
+class TestCancelledFlows:
+    def begun(self, answer):
+        return FlowStory(ONCE, WAIT, ONCE).step(0, 1, effect=True).reach(1, 2).cancel("f", 3, answer)
+
+    def test_a_flow_that_has_begun_compensates(self):
+        assert FlowStory(ONCE).cancel("f", 1, True).broken() == []
+        assert self.begun(True).broken() == ["flow_cancel"]
+        assert self.begun(True).step(COMPENSATION, 4, effect=True).broken() == []
+
+    def test_it_does_not_end_as_done(self):
+        story = FlowStory(STEP).cancel("f", 1, True).step(0, 2).returns("f:0")
+        assert story.broken() == ["flow_cancel"]
+
+    def test_a_refused_cancellation_changes_nothing(self):
+        assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]
+
+    def test_its_child_compensates_too_and_the_parent_does_not_wait_for_that(self):
+        story = FlowStory(Operation("child", operations=[ONCE, STEP, ONCE]), ONCE).step((0, 0), 1, effect=True)
+        assert story.cancel("f", 2, True).step(COMPENSATION, 3, effect=True).broken() == ["flow_cancel"]
+        assert story.step((0, 1), 4).step((0, COMPENSATION), 5, effect=True).broken() == []
+
+
+def test_a_report_has_the_steps_and_notifications_of_a_flow():
+    story = FlowStory(WAIT, STEP).reach(0, 1).notify("yes", 2).step(1, 11, node=TWO).returns(TIMED_OUT, "f:1")
+    text = report.failure(story.plan, story.records, check(story.plan, story.records), Path("/logs"))
+    for part in ("notification yes: committed", "it reaches operation (0,)", f"step f:1 on {TWO}"):
+        assert part in text

@@ -4,8 +4,10 @@ Held if the history of every round keeps the promises of docs/concepts.md.
 
     soak                       the entry point
     plan, workloads, faults    what a seed draws
+    programs                   what its flows do
     play, stage, app           run it with real servers and processes
     history                    what they record
     checker, reasons, events   hold the history against the promises
+    flow_checker               has the rules for flows
     report                     describes a failure
 """

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from msgspec import Struct
 
-from . import reasons
+from . import flow_checker, reasons
 from .events import Event, Round, Run
 from .history import Record, result_of
 from .plan import Plan
@@ -28,14 +28,15 @@ def check(plan: Plan, records: Sequence[Record]) -> list[Violation]:
     round = Round(plan, records)
     return [
         Violation(rule.__name__, text, [event.id for event in events])
-        for rule in RULES
+        for rule in (*RULES, *flow_checker.RULES)
         for text, events in rule(round)
     ]
 
 
 def is_complete(plan: Plan, records: Sequence[Record]) -> bool:
-    """Whether every event that must have an outcome has one."""
-    return not any(lost(Round(plan, records)))
+    """Whether every event and flow that must have an outcome has one."""
+    round = Round(plan, records)
+    return not any(lost(round)) and not any(flow_checker.flow_lost(round))
 
 
 def lost(round: Round) -> Findings:
@@ -43,7 +44,7 @@ def lost(round: Round) -> Findings:
     for workload in round.plan.workloads:
         for events in round.by_key(workload):
             for event in events:
-                if not _exists(round, event) or event.effects or event.letters or event.may_be_cancelled:
+                if not reasons.exists(round, event) or event.effects or event.letters or event.may_be_cancelled:
                     continue
                 if not (workload.unique and any(_replaces(other, event) for other in events)):
                     yield "it was committed, but has no effect and is no dead letter", [event]
@@ -52,10 +53,7 @@ def lost(round: Round) -> Findings:
 def phantom(round: Round) -> Findings:
     """A publish that was rolled back or refused does not run."""
     for event in round.events:
-        undone = event.outcome in ("rolled back", "refused") or (
-            event.publish.transaction and event.id not in round.state.committed and not _is_rewound(round, event)
-        )
-        if undone and (event.runs or event.letters or event.effects):
+        if reasons.is_undone(round, event) and (event.runs or event.letters or event.effects):
             yield "it was never committed, but was delivered", [event]
 
 
@@ -164,7 +162,7 @@ def cancel(round: Round) -> Findings:
 def result(round: Round) -> Findings:
     """With ``keep_results``, ``event_status`` knows what the worker returned, or that the event is dead."""
     for event in round.events:
-        if event.workload.keep_results and _exists(round, event) and not event.may_be_cancelled:
+        if event.workload.keep_results and reasons.exists(round, event) and not event.may_be_cancelled:
             right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
             status = round.state.results.get(event.id)
             if right and status not in right:
@@ -200,15 +198,6 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
 )
 
 
-def _exists(round: Round, event: Event) -> bool:
-    """Whether the event was certainly committed, and no failover has undone that."""
-    return event.id in round.state.committed or (event.outcome == "committed" and not _is_rewound(round, event))
-
-
-def _is_rewound(round: Round, event: Event) -> bool:
-    return reasons.is_rewound(round, event.publish.at, event.answer.at if event.answer else float("inf"))
-
-
 def _replaces(other: Event, event: Event) -> bool:
     """Whether, with ``unique_by``, another event of the key has run in the place of this one."""
     if other.runs:
@@ -230,7 +219,7 @@ def _is_retry(run: Run, before: list[Run]) -> bool:
 def _precedes(round: Round, earlier: Event, later: Event) -> bool:
     """Whether the two have an order. A publish outside a transaction may overtake what waits in the outbox."""
     first, second = earlier.publish, later.publish
-    if earlier.answer is None or earlier.outcome != "committed" or not _exists(round, earlier):
+    if earlier.answer is None or earlier.outcome != "committed" or not reasons.exists(round, earlier):
         return False
     if first.transaction and not second.transaction and not round.plan.shared:
         return False
@@ -239,7 +228,7 @@ def _precedes(round: Round, earlier: Event, later: Event) -> bool:
 
 def _runs_last(round: Round, earlier: Event, later: Event) -> bool:
     runs = [run for run in earlier.runs if run.outcome == "done" and run.at > later.runs[-1].at]
-    if earlier.requeues or later.may_be_cancelled or later.letters or not _exists(round, later):
+    if earlier.requeues or later.may_be_cancelled or later.letters or not reasons.exists(round, later):
         return False
     return any(not reasons.for_a_late_repeat(round, earlier, run) for run in runs)
 

@@ -14,12 +14,15 @@ from .history import (
     Fault,
     Letter,
     Publish,
+    Reached,
     Record,
     Requeue,
     State,
+    StepBegan,
     Trouble,
 )
 from .plan import Plan
+from .programs import Operation, Place, Step
 from .workloads import Workload
 
 
@@ -61,8 +64,24 @@ class Event(Struct, eq=False):
         return self.cancel is not None and (self.cancelled is None or self.cancelled.answer is not False)
 
 
+class Flow(Event, eq=False):
+    """All that is known about one flow and its children. ``runs`` are those of all their ``steps``. ``status`` and
+    ``result`` are from ``event_status``."""
+
+    steps: dict[Step, list[Run]] = field(default_factory=dict)
+    reached: dict[Place, list[float]] = field(default_factory=dict)
+    notifications: list[Event] = field(default_factory=list)
+    status: str = "unknown"
+    result: list[str] = field(default_factory=list)
+
+    @property
+    def operations(self) -> list[Operation]:
+        return self.publish.operations
+
+
 class Round:
-    """``events`` are in the order of their publishes. ``state`` is the last one that was recorded."""
+    """``events`` and ``flows`` are in the order of their publishes. ``state`` is the last one that was recorded.
+    ``strays`` are the dead letters of events that no publisher has sent, such as child flows and parallel steps."""
 
     def __init__(self, plan: Plan, records: Sequence[Record]) -> None:
         self.plan = plan
@@ -71,9 +90,17 @@ class Round:
         self.state = [each for each in records if isinstance(each, State)][-1]
         workloads = {each.queue: each for each in plan.workloads}
         events: dict[str, Event] = {}
+        flows: dict[str, Flow] = {}
         runs: dict[str, Run] = {}
         for each in sorted(records, key=lambda each: each.at):
             match each:
+                case Publish(operations=[_, *_]):
+                    status, result = self.state.results.get(each.event, ("unknown", None))
+                    flow = Flow(each, Workload(queue=each.queue), status=status, result=list(result or []))
+                    events[each.event] = flows[each.event] = flow
+                case Publish() if each.notifies:
+                    events[each.event] = Event(each, Workload(queue=each.queue))
+                    flows[each.notifies].notifications.append(events[each.event])
                 case Publish():
                     effects = self.state.effects.get(each.event, 0)
                     events[each.event] = Event(each, workloads[each.queue], effects=effects)
@@ -88,13 +115,22 @@ class Round:
                 case Began():
                     runs[each.run] = Run(each.event, each.node, each.pid, each.attempt, each.at, each.at)
                     events[each.event].runs.append(runs[each.run])
+                case StepBegan():
+                    flow = flows[each.step.flow]
+                    runs[each.run] = Run(flow.id, each.node, each.pid, 1, each.at, each.at)
+                    flow.runs.append(runs[each.run])
+                    flow.steps.setdefault(each.step, []).append(runs[each.run])
+                case Reached():
+                    flows[each.flow].reached.setdefault(each.place, []).append(each.at)
                 case Alive():
                     runs[each.run].until = each.at
                 case Ended():
                     runs[each.run].until, runs[each.run].outcome = each.at, each.outcome
+        self.strays: list[Letter] = []
         for letter in self.state.dead:
-            events[letter.id].letters.append(letter)
-        self.events = list(events.values())
+            (events[letter.id].letters if letter.id in events else self.strays).append(letter)
+        self.events = [each for each in events.values() if each.id not in flows and not each.publish.notifies]
+        self.flows = list(flows.values())
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""

@@ -14,6 +14,8 @@ from msgspec import Struct, field
 
 from benchmarks.apps.record import record
 
+from .programs import Operation, Place, Step
+
 
 class Entry(Struct, tag=True, omit_defaults=True):
     at: float
@@ -27,7 +29,10 @@ class Started(Entry):
 
 
 class Publish(Entry):
-    """Recorded before the call. Without an ``Answer``, the publisher was killed and the outcome is unknown."""
+    """Recorded before the call. Without an ``Answer``, the publisher was killed and the outcome is unknown.
+
+    The start of a flow has its ``operations``. A notification has the flow that it ``notifies``, and its ``key`` is
+    both its value and its ``event_id``."""
 
     event: str
     node: str
@@ -36,6 +41,8 @@ class Publish(Entry):
     delay: float = 0.0
     urgent: bool = False
     transaction: bool = False
+    operations: list[Operation] = []
+    notifies: str = ""
 
 
 class Answer(Entry):
@@ -73,6 +80,22 @@ class Began(Entry):
     node: str
     pid: int
     attempt: int
+
+
+class StepBegan(Entry):
+    """A flow began a run of the step, in the executor ``pid``."""
+
+    step: Step
+    run: str
+    node: str
+    pid: int
+
+
+class Reached(Entry):
+    """Recorded before a flow calls ``sleep`` or ``wait_for``, and again in each replay."""
+
+    flow: str
+    place: Place
 
 
 class Alive(Entry):
@@ -136,17 +159,20 @@ class State(Entry):
 
     ``committed``: the events whose publishers' rows exist, which were written in the same transactions. ``effects``:
     how many rows the workers wrote for each event. ``results``: the state and result that ``event_status`` returns.
-    ``left``: everything that is not empty, and its size. ``consumers``: how many each queue has."""
+    ``left``: everything that is not empty, and its size. ``consumers``: how many each queue has. ``checkpoints``:
+    the steps that have rows in the tables of results, for each flow that is not dead."""
 
     committed: set[str] = field(default_factory=set)
     effects: dict[str, int] = field(default_factory=dict)
     dead: list[Letter] = field(default_factory=list)
-    results: dict[str, tuple[str, str | None]] = field(default_factory=dict)
+    results: dict[str, tuple[str, str | list[str] | None]] = field(default_factory=dict)
     left: dict[str, int] = field(default_factory=dict)
     consumers: dict[str, int] = field(default_factory=dict)
+    checkpoints: dict[str, list[str]] = field(default_factory=dict)
 
 
-Record = Started | Publish | Answer | Cancel | Cancelled | Requeue | Began | Alive | Ended | Fault | Trouble | State
+Call = Publish | Answer | Cancel | Cancelled | Requeue
+Record = Started | Call | Began | StepBegan | Reached | Alive | Ended | Fault | Trouble | State
 FILE = "history"
 _decoder = msgspec.json.Decoder(Record)
 

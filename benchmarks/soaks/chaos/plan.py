@@ -4,6 +4,7 @@ from random import Random
 
 from msgspec import Struct
 
+from .programs import FlowLoad, draw_load
 from .workloads import WORKLOADS, Workload
 
 FILE = "plan.json"
@@ -18,7 +19,8 @@ class Step(Struct):
 
 
 class Plan(Struct):
-    """``database`` is the application's. ``pooled``: the nodes that connect through PgBouncer."""
+    """``database`` is the application's. ``pooled``: the nodes that connect through PgBouncer. Half of the rounds
+    have ``flows`` beside their workloads."""
 
     seed: int
     broker: str
@@ -29,6 +31,7 @@ class Plan(Struct):
     relays: list[str]
     pooled: list[str]
     steps: list[Step]
+    flows: FlowLoad | None = None
 
     @property
     def nodes(self) -> list[str]:
@@ -59,6 +62,8 @@ def draw(seed: int, broker: str) -> Plan:
         plan.relays = _nodes("relay", chance.choice((1, 1, 2)))
     if broker == "postgresql" and chance.random() < 0.2:
         plan.pooled = sorted(chance.sample(plan.nodes, chance.randint(1, len(plan.nodes))))
+    if chance.random() < 0.5:
+        plan.flows = draw_load(chance)
     return plan
 
 

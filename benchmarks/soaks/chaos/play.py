@@ -16,8 +16,9 @@ from testbed.waiting import STARTING
 
 from . import checker
 from .faults import FAULTS
-from .history import Answer, Began, Harm, Publish, Record, Started, State, Trouble
+from .history import Answer, Began, Harm, Publish, Reached, Record, Started, State, StepBegan, Trouble
 from .plan import Plan, Step
+from .programs import FLOW_QUEUES
 from .stage import Servers, Stage, current
 
 STUCK = 90.0
@@ -54,8 +55,10 @@ def _wait_for_load(stage: Stage) -> bool:
         if others := {each.product for each in started} - {str(Path(postroom.__file__).parent)}:
             raise RuntimeError(f"a process runs another Postroom than the one that is tested: {others}")
         begun = {each.event for each in records if isinstance(each, Began)}
+        begun |= {each.step.flow for each in records if isinstance(each, StepBegan)}
+        queues = len(stage.plan.workloads) + len(FLOW_QUEUES) * bool(stage.plan.flows)
         busy = {each.queue for each in records if isinstance(each, Publish) and each.event in begun}
-        return len(busy) == len(stage.plan.workloads) and {each.node for each in started} >= set(stage.plan.nodes)
+        return len(busy) == queues and {each.node for each in started} >= set(stage.plan.nodes)
 
     if until(at_work, STARTING, pause=0.25):
         return True
@@ -127,14 +130,24 @@ def _drain(stage: Stage) -> State:
 
 def _wait_until_drained(stage: Stage) -> bool:
     began = progressed = time.monotonic()
-    seen = 0
+    seen, was_idle = 0, False
     stuck = STUCK + (LATE_ON_RABBITMQ if stage.plan.broker == "rabbitmq" else 0.0)
     while time.monotonic() < min(progressed + stuck, began + 5 * stuck):
         state = stage.look()
         records = stage.history.read()
-        if not state.left and (stage.plan.broker != "rabbitmq" or checker.is_complete(stage.plan, [*records, state])):
+        is_idle = not state.left and (stage.plan.broker != "rabbitmq" or _is_complete(stage.plan, records, state))
+        # The queues are not counted at the same moment, and a flow moves between them in both directions.
+        if is_idle and (not stage.plan.flows or (was_idle and len(records) == seen)):
             return True
+        was_idle = is_idle
         if len(records) > seen:
             seen, progressed = len(records), time.monotonic()
         time.sleep(min(0.3 + (time.monotonic() - began) / 10, 3.0))
     return False
+
+
+def _is_complete(plan: Plan, records: list[Record], state: State) -> bool:
+    """Whether every event has its outcome and every timer of a flow is due. RabbitMQ does not show delayed events."""
+    if plan.flows and any(isinstance(each, Reached) and state.at < each.at + plan.flows.timeout for each in records):
+        return False
+    return checker.is_complete(plan, [*records, state])

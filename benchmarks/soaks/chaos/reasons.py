@@ -3,7 +3,7 @@
 A fault explains something only if it hit a process that could have had this event at that time.
 """
 
-from .events import Event, Round, Run
+from .events import Event, Flow, Round, Run
 from .history import Fault, Harm
 
 MARGIN = 5.0
@@ -13,6 +13,10 @@ RABBITMQ_WAITS = 3.0
 """Seconds for which the keys of a lost consumer wait there."""
 LAST_PUBLISHES = 2.0
 """Seconds for which a process that is stopped waits at least for what it is relaying. After that the relay dies."""
+GRACE = 8.0
+"""Seconds that running steps get when their consumer is stopped."""
+LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
+"""The harms after which a consumer may go on with an event that the broker has given to another."""
 
 
 def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
@@ -50,9 +54,99 @@ def for_a_late_repeat(round: Round, event: Event, run: Run) -> list[Fault]:
     return published_again + for_an_overlap(round, event, run, run.at)
 
 
+def for_a_repeated_step(round: Round, flow: Flow, earlier: list[Run], run: Run) -> list[Fault]:
+    """The faults that may each have caused one more run of a step: they may have come between an ``earlier`` run and
+    its checkpoint, or have duplicated the step's event so that two consumers hold it at once."""
+    is_concurrent = any(run.at < _settled(round, other.node, other.until) for other in earlier)
+    return [
+        fault
+        for fault in round.faults
+        if fault.at < run.at
+        and (
+            any(_voids_a_step(round, fault, flow, other) for other in earlier)
+            or (is_concurrent and _may_duplicate_an_event(round, fault, flow))
+        )
+    ]
+
+
+def for_a_late_step(round: Round, runs: list[Run], later: Run, run: Run) -> list[Fault]:
+    """The faults that let this one of a step's ``runs`` start after the run of a ``later`` step. A failover has lost
+    the checkpoint, or the consumer had lost its event and started the step before it could notice."""
+    stored_by = min(later.at, _settled(round, runs[0].node, runs[0].until))
+    return [
+        fault
+        for fault in round.faults
+        if (fault.harm is Harm.REWIND and fault.at < stored_by and runs[0].at < fault.until)
+        or (fault.harm in LOSES_CLAIMS and run.node in fault.nodes and fault.at < later.at < run.at < fault.until + 1)
+    ]
+
+
+def for_a_second_start(round: Round, flow: Flow) -> list[Fault]:
+    """The faults by which a flow that was cancelled before it began may have been published again."""
+    assert flow.cancel is not None
+    has_begun = any(run.at < flow.cancel.at for run in flow.runs)
+    return [] if has_begun else [fault for fault in round.faults if _repeats_its_publish(round, fault, flow)]
+
+
+def for_a_void_requeue(round: Round, flow: Flow, buried: Run) -> list[Fault]:
+    """The faults that may have ended the command that requeues a flow, or have undone its work."""
+    harms = (Harm.KILL, *LOSES_CLAIMS)
+    began = flow.requeues[-1].at
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in harms
+        and any(began < fault.until + MARGIN and fault.at < _settled(round, node, began) for node in fault.nodes)
+    ]
+
+
+def for_a_missed_notification(round: Round, notification: Event, deadline: float) -> list[Fault]:
+    """The faults that may have hidden a notification in the outbox from a timeout: the application's database was
+    unavailable."""
+    if round.plan.shared or round.plan.database == "sqlite" or not notification.publish.transaction:
+        return []
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm is Harm.DISCONNECT and fault.nodes == round.plan.nodes and notification.publish.at < fault.until
+    ]
+
+
+def exists(round: Round, event: Event) -> bool:
+    """Whether the event was certainly committed, and no failover has undone that."""
+    return event.id in round.state.committed or (event.outcome == "committed" and not _may_be_lost(round, event))
+
+
+def is_undone(round: Round, event: Event) -> bool:
+    """Whether the event was certainly never committed."""
+    return event.outcome in ("rolled back", "refused") or (
+        event.publish.transaction and event.id not in round.state.committed and not _may_be_lost(round, event)
+    )
+
+
 def is_rewound(round: Round, began: float, ended: float) -> bool:
     """Whether a failover or restore may have undone what was committed between these times."""
     return any(fault.harm is Harm.REWIND and fault.at < ended and began < fault.until for fault in round.faults)
+
+
+def _may_be_lost(round: Round, event: Event) -> bool:
+    return is_rewound(round, event.publish.at, event.answer.at if event.answer else float("inf"))
+
+
+def _voids_a_step(round: Round, fault: Fault, flow: Flow, run: Run) -> bool:
+    """Whether the fault may have come between this run and its checkpoint. A stop does so only after its grace."""
+    if fault.harm is Harm.STOP:
+        was_running = run.at < fault.until and fault.at < _settled(round, run.node, run.until)
+        return was_running and run.node in fault.nodes and fault.until - fault.at >= GRACE
+    return _voids(round, fault, flow, run)
+
+
+def _may_duplicate_an_event(round: Round, fault: Fault, flow: Flow) -> bool:
+    """Whether the fault may have come between the publish of one of the flow's events and the record of it."""
+    if _repeats_its_publish(round, fault, flow):
+        return True
+    harms_a_consumer = not set(fault.nodes).isdisjoint(round.plan.consumers)
+    return harms_a_consumer and fault.harm not in (Harm.STALL, Harm.STOP) and flow.publish.at < fault.until
 
 
 def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from .checker import Violation
-from .events import Event, Round
+from .events import Event, Flow, Round, Run
 from .history import Record
 from .plan import Plan
 from .workloads import Workload
@@ -27,18 +27,20 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         f"  logs and history: {folder}",
         f"  database: {plan.database}; nodes: {' '.join(plan.nodes)}; behind PgBouncer: {plan.pooled or 'none'}",
         *(f"  workload: {_options(each)}" for each in plan.workloads),
+        f"  flows: {plan.flows}",
     ]
     for fault in sorted(round.faults, key=lambda fault: fault.at):
         victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
         times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
         lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims} {fault.how}")
-    events = {event.id: event for event in round.events}
+    events = {event.id: event for event in (*round.events, *round.flows)}
     for rule in counts:
         for violation in [each for each in violations if each.rule == rule][:SHOWN]:
             lines.append(f"  {rule}: {violation.text}")
             for name in dict.fromkeys(violation.events):
                 event = events[name]
-                lines.append(f"    {name}: {event.effects} effects, dead letters: {event.letters}")
+                outcome = f"{event.status} {event.result}" if isinstance(event, Flow) else f"{event.effects} effects"
+                lines.append(f"    {name}: {outcome}, dead letters: {event.letters}")
                 lines += (f"      {at - zero:7.3f} {text}" for at, text in sorted(_story(event, zero)))
     return "\n".join(lines)
 
@@ -65,5 +67,21 @@ def _story(event: Event, zero: float) -> Iterator[tuple[float, str]]:
         yield event.cancelled.at, f"cancel_event returns {event.cancelled.answer}"
     for requeue in event.requeues:
         yield requeue.at, "it is requeued"
-    for run in event.runs:
-        yield run.at, f"attempt {run.attempt} on {run.node} (pid {run.pid}): {run.outcome} at {run.until - zero:.3f}"
+    if isinstance(event, Flow):
+        yield from _story_of_a_flow(event, zero)
+    else:
+        yield from ((run.at, f"attempt {run.attempt} {_run(run, zero)}") for run in event.runs)
+
+
+def _story_of_a_flow(flow: Flow, zero: float) -> Iterator[tuple[float, str]]:
+    yield flow.publish.at, f"its program is {msgspec.json.encode(flow.operations).decode()}"
+    for step, runs in flow.steps.items():
+        yield from ((run.at, f"step {step.name} {_run(run, zero)}") for run in runs)
+    for place, times in flow.reached.items():
+        yield from ((at, f"it reaches operation {place}") for at in times)
+    for each in flow.notifications:
+        yield from ((at, f"notification {each.publish.key}: {text}") for at, text in _story(each, zero))
+
+
+def _run(run: Run, zero: float) -> str:
+    return f"on {run.node} (pid {run.pid}): {run.outcome} at {run.until - zero:.3f}"

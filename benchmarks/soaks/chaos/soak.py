@@ -14,7 +14,7 @@ import postroom
 from benchmarks.result import Result, progress
 
 from . import checker, faults, report
-from .history import Began, Publish
+from .history import Began, Publish, StepBegan
 from .plan import Plan, draw
 from .play import play
 from .stage import Servers
@@ -60,7 +60,7 @@ def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, se
 
 def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     """Plays and checks a round, and returns the rules that it has broken. Its folder is kept unless it has passed."""
-    queues = " ".join(workload.queue for workload in plan.workloads)
+    queues = " ".join(workload.queue for workload in plan.workloads) + " flows" * bool(plan.flows)
     progress(f"seed {plan.seed}: {queues}; {' '.join(step.fault for step in plan.steps) or 'no fault'}")
     folder = Path(tempfile.mkdtemp(prefix=f"postroom-chaos-{plan.seed}-"))
     counts["rounds"] += 1
@@ -73,6 +73,8 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
         return ["not played"]
     counts["events"] += sum(isinstance(each, Publish) for each in records)
     counts["runs"] += sum(isinstance(each, Began) for each in records)
+    counts["flows"] += sum(isinstance(each, Publish) and bool(each.operations) for each in records)
+    counts["steps"] += sum(isinstance(each, StepBegan) for each in records)
     violations = checker.check(plan, records)
     if violations:
         print(report.failure(plan, records, violations, folder), file=sys.stderr, flush=True)

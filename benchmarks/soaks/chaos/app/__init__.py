@@ -1,1 +1,1 @@
-"""The Django application of the soak chaos. It uses only the public interface of Postroom."""
+"""The Django application of the soak chaos. Only its observer looks behind the public interface of Postroom."""

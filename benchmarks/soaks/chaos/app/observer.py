@@ -11,15 +11,21 @@ from django.db import Error, connection
 
 from benchmarks.apps.record import folder
 from benchmarks.soaks.chaos.history import History, Publish, State
-from postroom import event_status, queue_figures
+from postroom import event_status, list_flows, queue_figures
 from postroom.errors import PostroomError
+from postroom.runtime.runtime import broker
 
 django.setup()
 
 from . import workers  # noqa: E402, F401 - event_status must know which workers keep results
 from .commands import CommandFailedError, dead_letters  # noqa: E402
+from .flows import FLOWS  # noqa: E402
 from .models import Committed, Effect  # noqa: E402
 from .queues import PLAN, QUEUES  # noqa: E402
+
+UNFINISHED = ("running", "waiting", "sleeping")
+
+history = History(folder())
 
 
 def main() -> None:
@@ -50,20 +56,45 @@ def look(results: bool) -> State:
         cursor.execute("SELECT count(*) FROM postroom_outbox")
         ((left,),) = cursor.fetchall()
     counts = {"in the outbox": left}
-    for queue, figures in queue_figures(*QUEUES).items():
+    of_flows = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
+    for queue, figures in queue_figures(*QUEUES, *of_flows).items():
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
         state.consumers[queue] = figures.consumers
         state.dead += dead_letters(queue) if figures.dead else []
+    for queue in FLOWS:
+        counts |= {f"{what} in {queue}": len(list_flows(queue, state=what)) for what in UNFINISHED}
     state.left = {what: count for what, count in counts.items() if count}
     state.committed = set(Committed.objects.values_list("event", flat=True))
     state.effects = dict(Counter(Effect.objects.values_list("event", flat=True)))
     kept = {workload.queue for workload in PLAN.workloads if workload.keep_results}
     ended = {*state.effects, *(letter.id for letter in state.dead)}
-    for each in History(folder()).read() if results else []:
-        if isinstance(each, Publish) and each.queue in kept and each.event in ended:
-            status = event_status(QUEUES[each.queue], each.event)
+    for each in history.read():
+        if not isinstance(each, Publish):
+            continue
+        if (results and each.queue in kept and each.event in ended) or (
+            each.operations and (results or not state.left)
+        ):
+            status = event_status(each.queue, each.event)
             state.results[each.event] = (status.state, status.result)
+    if results and FLOWS:
+        state.checkpoints = checkpoints()
     return state
+
+
+def checkpoints() -> dict[str, list[str]]:
+    """Reads the tables of results directly, because no command shows the rows of a flow that has ended."""
+    query = "SELECT event, step FROM {} WHERE step <> ''"
+    with connection.cursor() as cursor:
+        cursor.execute(query.format("postroom_results"))
+        rows = list(cursor.fetchall())
+    if (table := broker().results) is not None:
+        rows += table(query.format("results"), (), False)
+    dead = {each.id for queue in FLOWS for each in list_flows(queue, state="dead")}
+    found: dict[str, list[str]] = {}
+    for event, step in rows:
+        if event not in dead:
+            found.setdefault(event, []).append(step)
+    return found
 
 
 if __name__ == "__main__":

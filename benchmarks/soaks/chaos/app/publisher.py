@@ -1,4 +1,4 @@
-"""Publishes, cancels and requeues as the plan says, until SIGTERM."""
+"""Publishes, notifies, cancels and requeues as the plan says, until SIGTERM."""
 
 import contextlib
 import itertools
@@ -7,7 +7,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -15,13 +16,22 @@ import django
 from django.db import Error, connection, transaction
 
 from benchmarks.soaks.chaos.history import Answer, Cancel, Cancelled, Publish, write
+from benchmarks.soaks.chaos.programs import FLOW_QUEUES, FlowLoad, Operation, draw_program
 from benchmarks.soaks.chaos.workloads import Workload
-from postroom import around_publish, cancel_event, queue_json_publish, queue_json_publish_many
+from postroom import (
+    around_publish,
+    cancel_event,
+    notify_flow,
+    queue_figures,
+    queue_json_publish,
+    queue_json_publish_many,
+)
 from postroom.errors import NotPublished, PostroomError
 
 django.setup()
 
 from . import workers  # noqa: E402, F401 - cancel_event must know which workers are once=True
+from .flows import NOTIFICATION, Program  # noqa: E402
 from .models import Committed  # noqa: E402
 from .queues import NODE, PLAN, QUEUES, Job  # noqa: E402
 
@@ -30,10 +40,18 @@ PAUSE = 0.1
 BULK = 100
 MOST_BULKS = 10
 MOST_REQUEUES = 4
+"""For the workloads, and as many again for flows."""
+FLOWS_PER_STEP = 0.4
+
+Send = Callable[[str], None]
+"""Records and publishes something under the given id."""
 
 chance = Random(f"{PLAN.seed} {NODE}")
 bulks = itertools.count()
-requeues: list[subprocess.Popen[bytes]] = []
+requeues: dict[bool, list[subprocess.Popen[bytes]]] = {False: [], True: []}
+"""The processes that have requeued events, and those that have requeued flows."""
+planned: list[tuple[float, Callable[[], object]]] = []
+"""The notifications and cancellations of flows, each with its time."""
 ids = (f"{os.getpid()}-{number:05}" for number in itertools.count(1))
 
 
@@ -48,30 +66,55 @@ def main() -> None:
     while not stopping:
         try:
             step(chance.choice(PLAN.workloads))
+            if PLAN.flows:
+                step_of_flows(PLAN.flows)
         except (Error, PostroomError) as error:
             print(f"{time.monotonic():.3f} {error!r}", file=sys.stderr)
             connection.close()
         steps += 1
         time.sleep(chance.uniform(0, 2 * PAUSE * len(PLAN.publishers)) * (1 + steps / 100))
-    for each in requeues:
+    for each in itertools.chain(*requeues.values()):
         each.wait()
 
 
 def step(workload: Workload) -> None:
     if chance.random() < workload.bulks and next(bulks) < MOST_BULKS:
         publish_in_bulk(workload)
-    count = chance.choice(workload.together)
-    if chance.random() < workload.transactions:
-        events = publish_in_transaction(workload, count)
-    else:
-        events = [publish_at_once(workload) for _ in range(count)]
+    events = send_some(partial(publish, workload), chance.choice(workload.together), workload.transactions)
     if events and chance.random() < workload.cancelled:
         time.sleep(chance.choice((0, 0.05)))
-        write(Cancel(time.monotonic(), events[-1]))
-        cancelled = cancel_event(QUEUES[workload.queue], events[-1])
-        write(Cancelled(time.monotonic(), events[-1], cancelled))
+        cancel(workload.queue, events[-1])
     if chance.random() < workload.failing:
-        requeue(workload)
+        requeue(workload.queue)
+
+
+def step_of_flows(load: FlowLoad) -> None:
+    """Notifies and cancels the flows whose time has come, and may start another one."""
+    planned.sort(key=lambda pair: pair[0])
+    while planned and planned[0][0] < time.monotonic():
+        planned.pop(0)[1]()
+    queue = chance.choice(FLOW_QUEUES)
+    if chance.random() < load.failing and queue_figures(queue)[queue].dead:
+        requeue(queue)
+    if chance.random() >= FLOWS_PER_STEP:
+        return
+    is_cancelled = chance.random() < load.cancelled
+    operations = draw_program(chance, load, may_bury=not is_cancelled)
+    for flow in send_some(partial(start_flow, queue, operations), 1, load.transactions):
+        now = time.monotonic()
+        if is_cancelled:
+            planned.append((now + chance.uniform(0, 1.5), partial(cancel, queue, flow)))
+        for number in range(sum(each.kind == "wait" for each in operations)):
+            send = partial(notify, queue, flow, f"value-{number}")
+            for _ in range(chance.choice((0, 1, 1, 2, 3))):  # all copies have the same event_id
+                planned.append((now + chance.uniform(0, 1.5), partial(send_some, send, 1, load.transactions)))
+
+
+def send_some(send: Send, count: int, transactions: float) -> list[str]:
+    """Returns the ids that were committed. ``transactions`` is the probability that they are sent in one."""
+    if chance.random() < transactions:
+        return publish_in_transaction(send, count)
+    return [publish_at_once(send) for _ in range(count)]
 
 
 def publish_in_bulk(workload: Workload) -> None:
@@ -89,10 +132,10 @@ def record_bulk(queue: str, messages: Sequence[Any]) -> Iterator[None]:
     answer(events, "committed")
 
 
-def publish_at_once(workload: Workload) -> str:
+def publish_at_once(send: Send) -> str:
     event = next(ids)
     try:
-        publish(workload, event)
+        send(event)
     except (Error, PostroomError) as error:
         answer([event], "refused" if isinstance(error, NotPublished) else "unknown", error)
         raise
@@ -100,7 +143,7 @@ def publish_at_once(workload: Workload) -> str:
     return event
 
 
-def publish_in_transaction(workload: Workload, count: int) -> list[str]:
+def publish_in_transaction(send: Send, count: int) -> list[str]:
     """Returns the events that were committed. Some transactions are rolled back, and some savepoints."""
     events: list[str] = []
     try:
@@ -108,7 +151,7 @@ def publish_in_transaction(workload: Workload, count: int) -> list[str]:
             for _ in range(count):
                 with contextlib.suppress(RollbackError), transaction.atomic():
                     events.append(next(ids))
-                    publish(workload, events[-1])
+                    send(events[-1])
                     Committed.objects.create(event=events[-1])
                     if chance.random() < 0.1:
                         answer([events.pop()], "rolled back")
@@ -137,14 +180,33 @@ def publish(workload: Workload, event: str) -> None:
     queue_json_publish(QUEUES[workload.queue], job, event_id=event, delay=delay, urgent=urgent)
 
 
+def start_flow(queue: str, operations: list[Operation], event: str) -> None:
+    write(
+        Publish(time.monotonic(), event, NODE, queue, transaction=connection.in_atomic_block, operations=operations)
+    )
+    queue_json_publish(queue, Program(event, operations), event_id=event)
+
+
+def notify(queue: str, flow: str, value: str, event: str) -> None:
+    write(Publish(time.monotonic(), event, NODE, queue, value, transaction=connection.in_atomic_block, notifies=flow))
+    notify_flow(queue, flow, NOTIFICATION, value, event_id=value)
+
+
+def cancel(queue: str, event: str) -> None:
+    write(Cancel(time.monotonic(), event))
+    cancelled = cancel_event(queue, event)
+    write(Cancelled(time.monotonic(), event, cancelled))
+
+
 def answer(events: list[str], outcome: str, error: Exception | None = None) -> None:
     for event in events:
         write(Answer(time.monotonic(), event, outcome, repr(error)[:200] if error else ""))
 
 
-def requeue(workload: Workload) -> None:
-    if len(requeues) < MOST_REQUEUES and all(each.poll() is not None for each in requeues):
-        requeues.append(subprocess.Popen([sys.executable, "-m", f"{__package__}.requeue", workload.queue]))
+def requeue(queue: str) -> None:
+    earlier = requeues[queue in FLOW_QUEUES]
+    if len(earlier) < MOST_REQUEUES and all(each.poll() is not None for each in earlier):
+        earlier.append(subprocess.Popen([sys.executable, "-m", f"{__package__}.requeue", queue]))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,8 @@ from .queues import repaired  # noqa: E402
 
 
 def main(queue: str) -> None:
-    for letter in dead_letters(queue)[-3:]:
+    # A child flow is resumed by requeuing its parent.
+    for letter in [each for each in dead_letters(queue) if not each.id.startswith("step-")][-3:]:
         with contextlib.suppress(FileExistsError):
             repaired(letter.id).touch(exist_ok=False)
             write(Requeue(time.monotonic(), letter.id))

@@ -6,34 +6,29 @@ import threading
 import time
 from collections.abc import Iterator
 
-from benchmarks.soaks.chaos.history import Alive, Began, Ended, result_of, write
-from postroom import Bury, Event, Retry, around_consume, assign_queue, current_event
+from benchmarks.soaks.chaos.history import Alive, Began, result_of, write
+from postroom import Bury, Event, around_consume, assign_queue, current_event
 
+from . import flows  # noqa: F401 - it declares the flows
 from .models import Effect
 from .queues import NODE, PLAN, QUEUES, Job, repaired
+from .recording import PlannedError, recording_the_end
 
 running = threading.local()
-
-
-class PlannedError(Exception):
-    """The failure that a job asks for."""
 
 
 @around_consume
 def recorded(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Middleware also surrounds the transaction of ``once=True``, so it sees a commit that fails."""
+    if queue not in QUEUES:  # flows record their steps instead
+        yield
+        return
     (event,) = events
     run = running.run = secrets.token_hex(6)
     running.called = False
     write(Began(time.monotonic(), event.id, run, NODE, os.getpid(), event.attempt))
-    try:
+    with recording_the_end(run, lambda: running.called):
         yield
-    except BaseException as error:
-        outcomes = {Bury: "buried", Retry: "postponed", Exception: "failed", BaseException: "aborted"}
-        outcome = next(outcome for kind, outcome in outcomes.items() if isinstance(error, kind))
-        write(Ended(time.monotonic(), run, outcome, repr(error)[:200]))
-        raise
-    write(Ended(time.monotonic(), run, "done" if running.called else "skipped"))
 
 
 def work(job: Job) -> str:

@@ -1,0 +1,157 @@
+"""A synchronous and an async flow that interpret the program in their payload, and the steps that they call."""
+
+import asyncio
+import contextlib
+import os
+import secrets
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from benchmarks.apps.record import folder
+from benchmarks.soaks.chaos.history import Reached, StepBegan, write
+from benchmarks.soaks.chaos.programs import (
+    ASYNC,
+    COMPENSATION,
+    FLOW_QUEUES,
+    MAX_ATTEMPTS,
+    SYNC,
+    TIMED_OUT,
+    Operation,
+    Place,
+    Step,
+    steps_of,
+)
+from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, flow
+
+from .models import Effect
+from .queues import NODE, PLAN, repaired
+from .recording import PlannedError, recording_the_end
+
+NOTIFICATION = "go"
+"""All waits use this name, so a notification that is stored twice would end two of them."""
+
+
+class Program(Struct):
+    """The payload of a flow. ``within`` is the place of a child flow in its parent. After a restart, ``first`` is
+    the next operation, and ``results`` are those of the earlier ones."""
+
+    flow: str
+    operations: list[Operation]
+    within: Place = ()
+    first: int = 0
+    results: list[str] = []
+
+
+class Task(Struct):
+    """The argument of a step. It has the flow's results so far, so a replay that gets others raises FlowChanged."""
+
+    step: Step
+    seconds: float = 0.0
+    trouble: str = ""
+    after: list[str] = []
+
+
+FLOWS = {name: Queue(name, Program, max_attempts=MAX_ATTEMPTS, backoff=0.3) for name in FLOW_QUEUES if PLAN.flows}
+
+
+def sync_flow(run: Run, program: Program) -> list[str]:
+    results = list(program.results)
+    try:
+        for index in range(program.first, len(program.operations)):
+            try:
+                results += _as_list(_perform(run, program, index, results))
+            except TimeoutError:
+                results.append(TIMED_OUT)
+    except EventCancelled:
+        run.once(write_effect, _compensation(program))
+        raise
+    return results
+
+
+async def async_flow(run: AsyncRun, program: Program) -> list[str]:
+    results = list(program.results)
+    try:
+        for index in range(program.first, len(program.operations)):
+            try:
+                results += _as_list(await _perform(run, program, index, results))
+            except TimeoutError:
+                results.append(TIMED_OUT)
+    except EventCancelled:
+        await run.once(write_effect, _compensation(program))
+        raise
+    return results
+
+
+def _perform(run: Run | AsyncRun, program: Program, index: int, results: list[str]) -> Any:
+    """Calls the method of ``run`` that an operation stands for, and returns its result or its awaitable."""
+    operation, place = program.operations[index], (*program.within, index)
+    steps = steps_of(program.flow, place, operation)
+    tasks = [Task(step, operation.seconds, operation.trouble * (step is steps[-1]), list(results)) for step in steps]
+    # An async flow calls both kinds of functions.
+    function = write_effect if operation.once else async_work if isinstance(run, AsyncRun) and index % 2 else work
+    if operation.kind in ("sleep", "wait"):
+        write(Reached(time.monotonic(), program.flow, place))
+    match operation.kind:
+        case "step":
+            return (run.once if operation.once else run.step)(function, *tasks)
+        case "each":
+            return run.each(function, tasks, once=operation.once)
+        case "child":
+            return run.step(FLOWS[operation.queue], Program(program.flow, operation.operations, place))
+        case "sleep":
+            return run.sleep(operation.seconds)
+        case "wait":
+            return run.wait_for(NOTIFICATION, timeout=operation.seconds)
+        case "restart":
+            return run.restart(replace(program, first=index + 1, results=results))
+
+
+def _as_list(result: str | list[str] | None) -> list[str]:
+    return [result] if isinstance(result, str) else result or []
+
+
+def _compensation(program: Program) -> Task:
+    return Task(Step(program.flow, (*program.within, COMPENSATION)))
+
+
+def work(task: Task) -> str:
+    with _running(task):
+        time.sleep(task.seconds)
+    return task.step.name
+
+
+async def async_work(task: Task) -> str:
+    with _running(task):
+        await asyncio.sleep(task.seconds)
+    return task.step.name
+
+
+def write_effect(task: Task) -> str:
+    with _running(task) as run:
+        Effect.objects.create(run=run, event=task.step.name)
+        time.sleep(task.seconds)
+    return task.step.name
+
+
+@contextlib.contextmanager
+def _running(task: Task) -> Iterator[str]:
+    """Records a run of the step, yields its id, and then causes the step's trouble."""
+    run = secrets.token_hex(6)
+    write(StepBegan(time.monotonic(), task.step, run, NODE, os.getpid()))
+    with recording_the_end(run):
+        yield run
+        if task.trouble == "buries" and not repaired(task.step.flow).exists():
+            raise Bury("as planned")
+        if task.trouble == "fails":
+            with contextlib.suppress(FileExistsError):
+                (folder() / f"failed-{task.step.name}").touch(exist_ok=False)
+                raise PlannedError("the first run")
+
+
+if PLAN.flows:
+    flow(FLOWS[SYNC], concurrency=PLAN.flows.concurrency)(sync_flow)
+    flow(FLOWS[ASYNC], concurrency=PLAN.flows.concurrency)(async_flow)

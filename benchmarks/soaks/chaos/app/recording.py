@@ -1,0 +1,25 @@
+"""What workers and the steps of flows share."""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from benchmarks.soaks.chaos.history import Ended, write
+from postroom import Bury, Retry
+
+
+class PlannedError(Exception):
+    """The failure that a job or a step asks for."""
+
+
+@contextlib.contextmanager
+def recording_the_end(run: str, was_called: Callable[[], bool] = lambda: True) -> Iterator[None]:
+    """Records the outcome of the block as that of the run."""
+    try:
+        yield
+    except BaseException as error:
+        outcomes = {Bury: "buried", Retry: "postponed", Exception: "failed", BaseException: "aborted"}
+        outcome = next(outcome for kind, outcome in outcomes.items() if isinstance(error, kind))
+        write(Ended(time.monotonic(), run, outcome, repr(error)[:200]))
+        raise
+    write(Ended(time.monotonic(), run, "done" if was_called() else "skipped"))
