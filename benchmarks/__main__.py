@@ -43,7 +43,7 @@ BENCHES = {
     "rabbitmq": "compares with a C client and other Python systems (rows: drains, peers, work, publish, latency)",
     "postgresql": "compares with bare statements and other Python systems, also beside an open transaction"
     " (rows: drains, publish, latency, million, open-transaction)",
-    "flows": "compares the steps of flows with plain events and with DBOS Transact (rows: steps, sleeping)",
+    "flows": "compares the steps of flows with plain events and with DBOS Transact (rows: steps, turns, sleeping)",
     "metrics": "compares the single-event worker of the bench rabbitmq with and without metrics",
     "outbox": "compares transactions that publish and consume with and without Postroom (rows: drain, publish, once)",
     "wake": "measures the time from publish to the start of consume, in two processes on SQLite",

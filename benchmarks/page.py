@@ -50,8 +50,14 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
     "flows": {
         "steps, one after the other": ("steps/sequence/rate", PER_SECOND),
         "steps, in parallel": ("steps/parallel/rate", PER_SECOND),
+        "async steps, one after the other": ("steps/async-sequence/rate", PER_SECOND),
+        "async steps, in parallel": ("steps/async-parallel/rate", PER_SECOND),
         "DBOS Transact: steps, one after the other": ("steps/dbos sequence/rate", PER_SECOND),
         "DBOS Transact: steps, in parallel": ("steps/dbos parallel/rate", PER_SECOND),
+        "DBOS Transact: async steps, one after the other": ("steps/dbos async-sequence/rate", PER_SECOND),
+        "DBOS Transact: async steps, in parallel": ("steps/dbos async-parallel/rate", PER_SECOND),
+        "a loop of 10,000 turns: one of the first 500, median": ("turns/loop/first", MILLISECONDS),
+        "a loop of 10,000 turns: one of the last 500, median": ("turns/loop/last", MILLISECONDS),
     },
     "start": {
         "a consumer that waits": ("idle_consumer_pss_mb", MEGABYTES),

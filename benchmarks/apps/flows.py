@@ -3,7 +3,7 @@
 import time
 
 from benchmarks.apps.record import record
-from postroom import Run, flow
+from postroom import AsyncRun, Run, current_event, flow, notify_flow
 
 STEPS = 50
 TOGETHER = 16
@@ -11,6 +11,10 @@ TOGETHER = 16
 
 
 def add(number: int) -> int:
+    return number + 1
+
+
+async def async_add(number: int) -> int:
     return number + 1
 
 
@@ -31,6 +35,39 @@ def parallel(run: Run, number: int) -> int:
     total = sum(run.each(add, range(number, number + STEPS)))
     record(f"{time.monotonic()}", "ended")
     return total
+
+
+@flow("async-sequence", concurrency=TOGETHER)
+async def async_sequence(run: AsyncRun, number: int) -> int:
+    record(f"{time.monotonic()}", "began")
+    for _ in range(STEPS):
+        number = await run.step(async_add, number)
+    record(f"{time.monotonic()}", "ended")
+    return number
+
+
+@flow("async-parallel", concurrency=TOGETHER)
+async def async_parallel(run: AsyncRun, number: int) -> int:
+    record(f"{time.monotonic()}", "began")
+    total = sum(await run.each(async_add, range(number, number + STEPS)))
+    record(f"{time.monotonic()}", "ended")
+    return total
+
+
+def ask(turn: int) -> None:
+    """Stands for a request whose answer comes as a notification."""
+    notify_flow("turns", current_event().id, "answer", event_id=f"answer-{turn}")
+
+
+@flow("turns")
+def turns(run: Run, left: int) -> None:
+    """A loop with a step and a wait in each turn. A turn whose wait has suspended the flow begins twice."""
+    record(f"{time.monotonic()}", "began")
+    run.step(ask, left)
+    run.wait_for("answer")
+    record(f"{time.monotonic()}", "ended")
+    if left > 1:
+        run.restart(left - 1)
 
 
 @flow("asleep", concurrency=TOGETHER)

@@ -1,7 +1,7 @@
 """DBOS Transact, for the bench ``flows``: workflows of trivial steps, in one process.
 
-``python -m benchmarks.peers.dbos sequence|parallel WORKFLOWS`` runs so many, on the PostgreSQL that POSTROOM_BROKER
-names. They are there before the queue that runs them.
+``python -m benchmarks.peers.dbos NAME WORKFLOWS`` runs so many of those that ``WAYS`` names, on the PostgreSQL that
+POSTROOM_BROKER names. They are there before the queue that runs them.
 
 Queues, also for steps side by side: https://docs.dbos.dev/python/tutorials/queue-tutorial
 Threads, connections and polling: https://docs.dbos.dev/python/reference/configuration
@@ -18,7 +18,7 @@ from benchmarks.apps.record import record
 STEPS, TOGETHER = 50, 16  # as in benchmarks.apps.flows
 POLLING = 0.05
 
-# Its threads are faster here than its tasks of asyncio. Commits are as durable as those of Postroom's steps.
+# Its commits do not wait for the disk, although those of Postroom's steps do. So the comparison favours DBOS.
 DBOS(
     config={
         "name": "flows",
@@ -52,8 +52,38 @@ def parallel(number: int) -> int:
     return total
 
 
+@DBOS.step()
+async def async_add(number: int) -> int:
+    return number + 1
+
+
+@DBOS.workflow()
+async def async_sequence(number: int) -> int:
+    record(f"{time.monotonic()}", "began")
+    for _ in range(STEPS):
+        number = await async_add(number)
+    record(f"{time.monotonic()}", "ended")
+    return number
+
+
+@DBOS.workflow()
+async def async_parallel(number: int) -> int:
+    record(f"{time.monotonic()}", "began")
+    steps = [await DBOS.enqueue_workflow_async("steps", async_add, each) for each in range(number, number + STEPS)]
+    total = sum([await step.get_result(polling_interval_sec=POLLING) for step in steps])
+    record(f"{time.monotonic()}", "ended")
+    return total
+
+
+WAYS = {
+    "sequence": sequence,
+    "parallel": parallel,
+    "async-sequence": async_sequence,
+    "async-parallel": async_parallel,
+}
+
 if __name__ == "__main__":
-    way = {"sequence": sequence, "parallel": parallel}[sys.argv[1]]
+    way = WAYS[sys.argv[1]]
     DBOS.launch()
     workflows = [DBOS.enqueue_workflow("flows", way, number) for number in range(int(sys.argv[2]))]
     DBOS.register_queue("steps", worker_concurrency=TOGETHER, polling_interval_sec=POLLING)

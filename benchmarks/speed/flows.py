@@ -1,5 +1,6 @@
-"""Flows of 50 trivial steps, many at once, as steps a second: beside plain events of the same broker, and beside DBOS
-Transact on the same PostgreSQL. And what flows that sleep cost a consumer.
+"""Synchronous and async flows of 50 trivial steps, many at once, as steps a second: beside plain events of the same
+broker, and beside DBOS Transact on the same PostgreSQL. Further rows measure what sleeping flows cost a consumer, and
+whether the turns of a long loop become slower.
 
 The flows are there first. The time is from the beginning of the first one to the end of the last one.
 """
@@ -9,6 +10,8 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
+from itertools import pairwise
+from statistics import median
 
 import psycopg
 
@@ -18,13 +21,20 @@ from benchmarks.processes import cpu, pss
 from benchmarks.result import Result
 from benchmarks.scene import executors_of, scene, until
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures, Medians, rounds
-from postroom import queue_json_publish_many
+from postroom import queue_json_publish, queue_json_publish_many
 from testbed.postgres import Postgres
 from testbed.rabbit import kill_group
 from testbed.waiting import PATIENCE
 
-MOST_SECONDS = 75
-FLOWS, THEIR_SEQUENCES, THEIR_PARALLELS = 100, 40, 10  # some seconds' work for each
+MOST_SECONDS = 150
+FLOWS = 100
+THEIR_FLOWS = {"sequence": 40, "parallel": 10, "async-sequence": 40, "async-parallel": 10}
+"""How many of each kind DBOS runs, which is some seconds' work."""
+TIMES_DBOS = 8
+TURNS, COMPARED = 10_000, 500
+"""The turns of the loop, and how many of its first and last ones are compared."""
+LONGEST_TURN = 0.1
+"""Seconds that a turn may take on average before the measurement is given up."""
 EVENTS = 10_000
 ASLEEP, REALLY = 100_000, 1000
 """Flows that sleep. Most of them are copies that the server makes."""
@@ -36,7 +46,7 @@ LONGEST = 120.0
 COPIES = (
     "INSERT INTO postroom.delayed (due, published, lane, id, headers, body)"
     " SELECT due, published, lane, id || copy, headers, body FROM postroom.delayed, generate_series(2, %s) copy",
-    "INSERT INTO postroom.results SELECT queue, event || copy, step, item, state, called, body, at, expires"
+    "INSERT INTO postroom.results SELECT queue, event || copy, step, item, state, source, body, at, expires"
     " FROM postroom.results, generate_series(2, %s) copy",
 )
 
@@ -63,6 +73,18 @@ class FlowBench(Bench):
         figures = self._ended(flows, process)
         kill_group(process)
         return figures
+
+    def turns(self) -> Figures:
+        """One flow loops with ``Run.restart``. Returns the median milliseconds of its first and its last turns, and
+        the share of the turns whose wait has suspended the flow, because the notification had not arrived yet."""
+        turns, compared = self.events(TURNS), self.events(COMPARED)
+        queue_json_publish("turns", turns)
+        consumer = self._consumer()
+        began, ended = self._wait_for(turns, consumer, turns * LONGEST_TURN, pause=1.0)
+        self.here.stop([consumer])
+        took = [1000 * (later - earlier) for earlier, later in pairwise(ended)]
+        first, last = median(took[:compared]), median(took[-compared:])
+        return {"first": first, "last": last, "suspended": len(began) / turns - 1}
 
     def idle(self, asleep: int) -> Figures:
         """What a consumer and its executors need while so many flows sleep: MB, and milliseconds of processor time
@@ -111,12 +133,19 @@ class FlowBench(Bench):
 
     def _ended(self, flows: int, process: "subprocess.Popen[bytes]") -> Figures:
         """Waits for so many flows. Returns their steps a second."""
-        if not until(lambda: len(self.here.effects("ended")) >= flows or process.poll() is not None, LONGEST):
+        began, ended = self._wait_for(flows, process, LONGEST)
+        return {"rate": flows * STEPS / (max(ended) - min(began))}
+
+    def _wait_for(
+        self, ends: int, process: "subprocess.Popen[bytes]", seconds: float, pause: float = 0.05
+    ) -> tuple[list[float], list[float]]:
+        """Waits until so many flows or turns have ended. Returns the times at which they began and ended."""
+        if not until(lambda: len(self.here.effects("ended")) >= ends or process.poll() is not None, seconds, pause):
             raise RuntimeError(f"the flows did not end:\n{self.here.log()[-3000:]}")
         began, ended = ([float(line) for line in self.here.effects(name)] for name in ("began", "ended"))
-        if len(ended) < flows:
+        if len(ended) < ends:
             raise RuntimeError(f"the flows' process ended too soon:\n{self.here.log()[-3000:]}")
-        return {"rate": flows * STEPS / (max(ended) - min(began))}
+        return began, ended
 
 
 def _times(parent: int) -> dict[int, float]:
@@ -131,21 +160,19 @@ def _times(parent: int) -> dict[int, float]:
 def _steps(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
     measures: dict[str, Callable[[], Figures]] = {
         "plain events": partial(bench.drain, singles, EVENTS),
-        "sequence": partial(bench.flows, "sequence", FLOWS),
-        "parallel": partial(bench.flows, "parallel", FLOWS),
+        **{name: partial(bench.flows, name, FLOWS) for name in THEIR_FLOWS},
     }
     if PEERS_PYTHON.exists():
-        measures["dbos sequence"] = partial(bench.theirs, "sequence", THEIR_SEQUENCES)
-        measures["dbos parallel"] = partial(bench.theirs, "parallel", THEIR_PARALLELS)
+        measures |= {f"dbos {name}": partial(bench.theirs, name, flows) for name, flows in THEIR_FLOWS.items()}
     return measures
 
 
 def _judge_steps(result: Result, found: Medians) -> None:
-    for name in ("sequence", "parallel"):
+    for name in THEIR_FLOWS:
         rate = found[name]["rate"]
         result.note(**{f"{name}_to_plain_events": round(rate / found["plain events"]["rate"], 3)})
         if PEERS_PYTHON.exists():
-            result.at_least(f"{name}_to_dbos", rate / found[f"dbos {name}"]["rate"], 2)
+            result.at_least(f"{name}_to_dbos", rate / found[f"dbos {name}"]["rate"], TIMES_DBOS)
 
 
 def _sleeping(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
@@ -159,7 +186,19 @@ def _judge_sleeping(result: Result, found: Medians) -> None:
     result.at_most("server_ms_a_second_for_100000_asleep", asleep["server"] - none["server"], 5)
 
 
-ROWS = {"steps": (_steps, _judge_steps, 3), "sleeping": (_sleeping, _judge_sleeping, 1)}
+def _turns(bench: FlowBench) -> dict[str, Callable[[], Figures]]:
+    return {"loop": bench.turns}
+
+
+def _judge_turns(result: Result, found: Medians) -> None:
+    result.at_most("last_turns_to_first", found["loop"]["last"] / found["loop"]["first"], 1.2)  # a fifth is noise
+
+
+ROWS = {
+    "steps": (_steps, _judge_steps, 3),
+    "turns": (_turns, _judge_turns, 1),
+    "sleeping": (_sleeping, _judge_sleeping, 1),
+}
 """Each with its rounds."""
 
 
