@@ -358,6 +358,16 @@ class TestTheEndOfAFlow:
         assert FlowStory(STEP).step(0, 1, "buried").dead("f").broken() == []
         assert FlowStory(STEP).step(0, 1, "failed").dead("f").broken() == ["flow_buried"]
 
+    def test_a_failure_that_the_flow_catches_does_not(self):
+        story = FlowStory(Operation("step", once=True, trouble="gives up")).step(0, 1, "buried").returns("f:0")
+        assert story.broken() == []
+        assert story.dead("f").broken() == ["flow_buried"]
+
+    def test_a_dead_child_has_a_dead_parent(self):
+        story = FlowStory(Operation("child", operations=[STEP])).step((0, 0), 1, "buried").dead("step-of-a-child")
+        assert "flow_buried" in story.broken()
+        assert story.dead("f").broken() == []
+
     def test_crashes_need_their_faults(self):
         story = FlowStory(STEP).step(0, 1, "killed").dead("f", crashes=1)
         assert story.broken() == ["flow_buried"]

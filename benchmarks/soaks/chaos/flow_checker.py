@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from . import reasons
-from .events import Flow, Round, Run
+from .events import Flow, Round
 from .programs import COMPENSATION, MAX_ATTEMPTS, TIMED_OUT, Place, Step, steps_of, walk
 
 PRECISION = 0.1
@@ -35,8 +35,14 @@ def flow_buried(round: Round) -> Findings:
         for letter in flow.letters:
             if letter.crashes and letter.crashes <= len(reasons.for_a_crash(round, flow)):
                 continue
-            if not any(_has_failed_for_good(round, flow, runs) for runs in flow.steps.values()):
+            if not any(_has_failed_for_good(round, flow, step) for step in flow.steps):
                 yield f"no step has failed for good, but it was buried: {letter.reason}", [flow]
+    # The history does not have the ids of children and parallel steps, so their letters can only be counted. The
+    # letter of a child stays when its parent is requeued.
+    dead_parents = sum(bool(flow.letters) + len(flow.requeues) for flow in round.flows)
+    unexplained = [letter for letter in round.strays if not (letter.crashes and round.faults)]
+    if len(unexplained) > dead_parents:
+        yield f"{dead_parents} flows have died, but these are dead letters of their steps: {unexplained}", []
 
 
 def flow_result(round: Round) -> Findings:
@@ -50,8 +56,9 @@ def flow_result(round: Round) -> Findings:
         ):
             yield f"its result is {flow.result}", [flow]
         for _, step in expected:
-            if step is not None and not any(run.outcome == "done" for run in flow.steps.get(step, [])):
-                yield f"it is done, but step {step.name} has never succeeded", [flow]
+            outcome = "buried" if step is not None and _gives_up(flow, step) else "done"
+            if step is not None and not any(run.outcome == outcome for run in flow.steps.get(step, [])):
+                yield f"it is done, but step {step.name} has never finished", [flow]
 
 
 def step_repeated(round: Round) -> Findings:
@@ -90,7 +97,7 @@ def step_once(round: Round) -> Findings:
                 yield f"step {step.name} has its effect {effects} times", [flow]
         for place, operation in walk(flow.operations) if flow.status == "done" else []:
             for step in steps_of(flow.id, place, operation):
-                if operation.once and not _effects(round, step):
+                if operation.once and not _effects(round, step) and not _gives_up(flow, step):
                     yield f"it is done, but step {step.name} has no effect", [flow]
 
 
@@ -178,11 +185,18 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
 )
 
 
-def _has_failed_for_good(round: Round, flow: Flow, runs: list[Run]) -> bool:
+def _has_failed_for_good(round: Round, flow: Flow, step: Step) -> bool:
+    runs = flow.steps[step]
     if sum(run.outcome == "failed" for run in runs) >= MAX_ATTEMPTS:
         return True
-    buried = [run for run in runs if run.outcome == "buried"]
-    return bool(buried) and (not flow.requeues or reasons.for_a_void_requeue(round, flow, buried[0]))
+    buried = [run for run in runs if run.outcome == "buried" and not _gives_up(flow, step)]
+    return bool(buried) and (not flow.requeues or bool(reasons.for_a_void_requeue(round, flow)))
+
+
+def _gives_up(flow: Flow, step: Step) -> bool:
+    """Returns whether the step is planned to fail, and the flow to catch that."""
+    operation = dict(walk(flow.operations)).get(step.place)
+    return operation is not None and operation.trouble == "gives up" and step.item == operation.items
 
 
 def _expected(flow: Flow) -> list[tuple[Place, Step | None]]:

@@ -119,7 +119,7 @@ def _drain(stage: Stage) -> State:
         for node in nodes:
             with stage.harming(Harm.STOP, [node]):
                 stage.stop(node)
-        state = stage.look(results=True)
+        state = stage.look("results")
         # RabbitMQ does not show delayed events, nor those in hand. So a duplicate may turn up after all seemed done.
         if not (stage.plan.broker == "rabbitmq" and drained and state.left and restarts_left):
             break
@@ -134,6 +134,8 @@ def _wait_until_drained(stage: Stage) -> bool:
     stuck = STUCK + (LATE_ON_RABBITMQ if stage.plan.broker == "rabbitmq" else 0.0)
     while time.monotonic() < min(progressed + stuck, began + 5 * stuck):
         state = stage.look()
+        if _has_only_obsolete_events(state):
+            state = stage.look("hasten")
         records = stage.history.read()
         is_idle = not state.left and (stage.plan.broker != "rabbitmq" or _is_complete(stage.plan, records, state))
         # The queues are not counted at the same moment, and a flow moves between them in both directions.
@@ -144,6 +146,14 @@ def _wait_until_drained(stage: Stage) -> bool:
             seen, progressed = len(records), time.monotonic()
         time.sleep(min(0.3 + (time.monotonic() - began) / 10, 3.0))
     return False
+
+
+def _has_only_obsolete_events(state: State) -> bool:
+    """Whether all flows have ended, and only their delayed events are left. A duplicate of a flow's event waits for
+    ten minutes, in case it is needed. It must change nothing when it is due."""
+    delayed = tuple(f"delayed in {queue}" for queue in FLOW_QUEUES)
+    counted = [what for what in state.left if not what.startswith("rows in")]
+    return bool(counted) and all(what.startswith(delayed) for what in counted)
 
 
 def _is_complete(plan: Plan, records: list[Record], state: State) -> bool:

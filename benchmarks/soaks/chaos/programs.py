@@ -33,13 +33,14 @@ class Operation(Struct, omit_defaults=True):
     """One call of a method of ``Run``.
 
     ``seconds`` is the duration of a step or a sleep, or the timeout of a wait. A step with ``trouble`` fails the
-    first time, or buries itself until its flow is requeued. In a parallel step, only the last of the ``items`` does
-    so. ``queue`` and ``operations`` are those of a child flow."""
+    first time, buries itself until its flow is requeued, or gives up, in which case the flow catches StepFailed. In a
+    parallel step, only the last of the ``items`` has trouble. ``queue`` and ``operations`` are those of a child flow.
+    """
 
     kind: Literal["step", "each", "child", "sleep", "wait", "restart"]
     seconds: float = 0.0
     once: bool = False
-    trouble: Literal["", "fails", "buries"] = ""
+    trouble: Literal["", "fails", "buries", "gives up"] = ""
     items: int = 0
     queue: str = ""
     operations: "list[Operation]" = []
@@ -63,7 +64,7 @@ def draw_load(chance: Random) -> FlowLoad:
         concurrency=chance.choice((2, 4, 8)),
         timeout=chance.choice((1.0, 2.0, 2.0, 6.0)),
         transactions=chance.choice((0, 0.5, 0.5, 1)),
-        failing=chance.choice((0, 0.08, 0.08)),
+        failing=chance.choice((0, 0.15, 0.15)),
         cancelled=chance.choice((0, 0.25, 0.25)),
     )
 
@@ -80,7 +81,7 @@ def draw_program(chance: Random, load: FlowLoad, may_bury: bool, child: bool = F
             operation.seconds = chance.choice((0.0, 0.01, 0.03) if operation.once else (0.0, 0.01, 0.1, 0.4))
             operation.items = chance.randint(1, 4) if kind == "each" else 0
             if chance.random() < load.failing:
-                operation.trouble = chance.choice(("fails", "buries")) if may_bury else "fails"
+                operation.trouble = chance.choice(["fails", "gives up"] + ["buries"] * may_bury)
         elif kind == "child":
             operation.queue = chance.choice(FLOW_QUEUES)
             operation.operations = draw_program(chance, load, may_bury, child=True)

@@ -88,7 +88,7 @@ def for_a_second_start(round: Round, flow: Flow) -> list[Fault]:
     return [] if has_begun else [fault for fault in round.faults if _repeats_its_publish(round, fault, flow)]
 
 
-def for_a_void_requeue(round: Round, flow: Flow, buried: Run) -> list[Fault]:
+def for_a_void_requeue(round: Round, flow: Flow) -> list[Fault]:
     """The faults that may have ended the command that requeues a flow, or have undone its work."""
     harms = (Harm.KILL, *LOSES_CLAIMS)
     began = flow.requeues[-1].at

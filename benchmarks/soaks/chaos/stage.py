@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -227,10 +227,11 @@ class Stage(ExitStack):
 
     # The state
 
-    def look(self, results: bool = False) -> State:
-        """Asks the observer. With ``results``, it also reads the kept results."""
+    def look(self, request: Literal["", "results", "hasten"] = "") -> State:
+        """Asks the observer. With ``results``, it also reads the kept results and the checkpoints. With ``hasten``,
+        it first makes the delayed events of flows due."""
         assert self._observer.stdin is not None
-        print("results" if results else "", file=self._observer.stdin, flush=True)
+        print(request, file=self._observer.stdin, flush=True)
         state = msgspec.json.decode(self._answer(), type=State)
         state.left |= {f"rows in {table}": rows for table, rows in self._rows().items() if rows}
         return state

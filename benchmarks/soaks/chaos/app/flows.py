@@ -6,6 +6,7 @@ import os
 import secrets
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -25,7 +26,7 @@ from benchmarks.soaks.chaos.programs import (
     Step,
     steps_of,
 )
-from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, flow
+from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, StepFailed, flow
 
 from .models import Effect
 from .queues import NODE, PLAN, repaired
@@ -33,6 +34,7 @@ from .recording import PlannedError, recording_the_end
 
 NOTIFICATION = "go"
 """All waits use this name, so a notification that is stored twice would end two of them."""
+GIVEN_UP = "given up as planned"
 
 
 class Program(Struct):
@@ -66,6 +68,8 @@ def sync_flow(run: Run, program: Program) -> list[str]:
                 results += _as_list(_perform(run, program, index, results))
             except TimeoutError:
                 results.append(TIMED_OUT)
+            except StepFailed as failure:
+                results += _after_failure(program, index, failure)
     except EventCancelled:
         run.once(write_effect, _compensation(program))
         raise
@@ -80,6 +84,8 @@ async def async_flow(run: AsyncRun, program: Program) -> list[str]:
                 results += _as_list(await _perform(run, program, index, results))
             except TimeoutError:
                 results.append(TIMED_OUT)
+            except StepFailed as failure:
+                results += _after_failure(program, index, failure)
     except EventCancelled:
         await run.once(write_effect, _compensation(program))
         raise
@@ -98,6 +104,8 @@ def _perform(run: Run | AsyncRun, program: Program, index: int, results: list[st
     match operation.kind:
         case "step":
             return (run.once if operation.once else run.step)(function, *tasks)
+        case "each" if operation.items == 2:
+            return run.all(*(partial(function, task) for task in tasks), once=operation.once)
         case "each":
             return run.each(function, tasks, once=operation.once)
         case "child":
@@ -112,6 +120,14 @@ def _perform(run: Run | AsyncRun, program: Program, index: int, results: list[st
 
 def _as_list(result: str | list[str] | None) -> list[str]:
     return [result] if isinstance(result, str) else result or []
+
+
+def _after_failure(program: Program, index: int, failure: StepFailed) -> list[str]:
+    """Returns the results that the steps would have had, if their failure was planned. Otherwise raises it."""
+    operation = program.operations[index]
+    if operation.trouble != "gives up" or failure.text != GIVEN_UP:
+        raise failure
+    return [step.name for step in steps_of(program.flow, (*program.within, index), operation)]
 
 
 def _compensation(program: Program) -> Task:
@@ -146,6 +162,8 @@ def _running(task: Task) -> Iterator[str]:
         yield run
         if task.trouble == "buries" and not repaired(task.step.flow).exists():
             raise Bury("as planned")
+        if task.trouble == "gives up":
+            raise Bury(GIVEN_UP)
         if task.trouble == "fails":
             with contextlib.suppress(FileExistsError):
                 (folder() / f"failed-{task.step.name}").touch(exist_ok=False)

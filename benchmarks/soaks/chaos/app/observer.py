@@ -24,6 +24,7 @@ from .models import Committed, Effect  # noqa: E402
 from .queues import PLAN, QUEUES  # noqa: E402
 
 UNFINISHED = ("running", "waiting", "sleeping")
+QUEUES_OF_FLOWS = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
 
 history = History(folder())
 
@@ -33,20 +34,28 @@ def main() -> None:
     connection.close()
     print("ready", flush=True)
     for line in sys.stdin:
-        print(msgspec.json.encode(look_again_and_again(line.strip() == "results")).decode(), flush=True)
+        print(msgspec.json.encode(look_again_and_again(*line.split())).decode(), flush=True)
 
 
-def look_again_and_again(results: bool) -> State:
+def look_again_and_again(request: str = "") -> State:
     """The first attempts may meet connections that a fault has ended, or a broker that is still recovering."""
     deadline = time.monotonic() + 60
     while True:
         try:
-            return look(results)
+            if request == "hasten":
+                hasten()
+            return look(request == "results")
         except (Error, PostroomError, CommandFailedError) as error:
             if time.monotonic() > deadline:
                 return State(time.monotonic(), left={f"the state cannot be read: {error!r}": 1})
             connection.close()
             time.sleep(1)
+
+
+def hasten() -> None:
+    """Makes the delayed events of flows due, as ``postroom retry`` does."""
+    for queue in QUEUES_OF_FLOWS:
+        broker().make_due(queue, lambda message: True)
 
 
 def look(results: bool) -> State:
@@ -56,8 +65,7 @@ def look(results: bool) -> State:
         cursor.execute("SELECT count(*) FROM postroom_outbox")
         ((left,),) = cursor.fetchall()
     counts = {"in the outbox": left}
-    of_flows = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
-    for queue, figures in queue_figures(*QUEUES, *of_flows).items():
+    for queue, figures in queue_figures(*QUEUES, *QUEUES_OF_FLOWS).items():
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
         state.consumers[queue] = figures.consumers
         state.dead += dead_letters(queue) if figures.dead else []

@@ -94,7 +94,7 @@ def step_of_flows(load: FlowLoad) -> None:
     while planned and planned[0][0] < time.monotonic():
         planned.pop(0)[1]()
     queue = chance.choice(FLOW_QUEUES)
-    if chance.random() < load.failing and queue_figures(queue)[queue].dead:
+    if load.failing and chance.random() < 0.3 and queue_figures(queue)[queue].dead:
         requeue(queue)
     if chance.random() >= FLOWS_PER_STEP:
         return
