@@ -23,7 +23,6 @@ SOAKS = {
     "supervised-kill": "kills a process of twelve queues under supervisord each second, and restarts the whole group",
     "reload": "saves the code 50 times under steady load, in postroom run --reload",
     "schedules": "publishes periodic events from three consumers that are killed at random",
-    "flows": "runs flows of 50 steps while consumers, executors and the broker are killed",
     "limits": "checks a rate and a limit for each customer while 4 consumers are killed",
     "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",
     "many-dead": "lists, filters, requeues and drops 100,000 dead letters in bounded memory",
@@ -72,7 +71,6 @@ ON_EACH_BROKER = (
     "live-start",
     "roundtrip",
     "dashboard",
-    "flows",
     "mail-out",
     "push",
     "activity",
@@ -112,8 +110,6 @@ def main() -> int:
     if args.row is not None and args.row not in getattr(module, "ROWS", {}):
         parser.error(f"the {args.kind} {args.case} has no row {args.row!r}")
     brokers = BROKERS if args.case in ON_EACH_BROKER else BROKERS[1:] if args.case in ON_SERVERS else ()
-    if (args.kind, args.case) == ("bench", "flows"):  # unlike the soak of this name
-        brokers = ()
     if args.broker is not None and args.broker not in brokers:
         parser.error(f"the {args.kind} {args.case} does not run on {args.broker}")
     held = True

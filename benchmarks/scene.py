@@ -171,12 +171,6 @@ def database_of(kind: str, here: Scene) -> Iterator[tuple[Database, DatabaseServ
         yield server.create("shop"), server
 
 
-def kill_and_start(server: DatabaseServer | Server) -> None:
-    """SIGKILL, and what was committed is there again."""
-    server.kill()
-    server.start()
-
-
 def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) -> bool:
     """Waits for the condition, so long at most. Returns whether it came."""
     deadline = time.monotonic() + seconds
