@@ -33,7 +33,7 @@ THEIR_FLOWS = {"sequence": 40, "parallel": 10, "async-sequence": 40, "async-para
 TIMES_DBOS = 8
 TURNS, COMPARED = 10_000, 500
 """The turns of the loop, and how many of its first and last ones are compared."""
-LONGEST_TURN = 0.1
+LONGEST_TURN = 0.2
 """Seconds that a turn may take on average before the measurement is given up."""
 EVENTS = 10_000
 ASLEEP, REALLY = 100_000, 1000
@@ -56,7 +56,7 @@ class FlowBench(Bench):
         """A worker of ``benchmarks.apps.flows`` runs so many flows."""
         flows = self.events(full)
         queue_json_publish_many(name, list(range(flows)))
-        consumer = self._consumer()
+        consumer = self._consumer(name)
         figures = self._ended(flows, consumer)
         self.here.stop([consumer])
         return figures
@@ -79,7 +79,7 @@ class FlowBench(Bench):
         the share of the turns whose wait has suspended the flow, because the notification had not arrived yet."""
         turns, compared = self.events(TURNS), self.events(COMPARED)
         queue_json_publish("turns", turns)
-        consumer = self._consumer()
+        consumer = self._consumer("turns")
         began, ended = self._wait_for(turns, consumer, turns * LONGEST_TURN, pause=1.0)
         self.here.stop([consumer])
         took = [1000 * (later - earlier) for earlier, later in pairwise(ended)]
@@ -91,7 +91,7 @@ class FlowBench(Bench):
         for each second. ``server``: those of PostgreSQL."""
         if asleep:
             self._fall_asleep(asleep)
-        consumer = self._consumer()
+        consumer = self._consumer("asleep")
         until(lambda: self._broker.figures("asleep").consumers > 0, PATIENCE)
         until(lambda: self._used(consumer, 3.0)["cpu"] < STARTED, PATIENCE)
         used = self._used(consumer, IDLE)
@@ -114,7 +114,7 @@ class FlowBench(Bench):
     def _fall_asleep(self, flows: int) -> None:
         some = self.events(REALLY)
         queue_json_publish_many("asleep", [None] * some)
-        consumer = self._consumer()
+        consumer = self._consumer("asleep")
         self._ended(some, consumer)
         self.here.stop([consumer])
         with closing(psycopg.connect(self.here.url, autocommit=True)) as connection:
@@ -123,9 +123,10 @@ class FlowBench(Bench):
             connection.execute("VACUUM ANALYZE")
             connection.execute("CHECKPOINT")
 
-    def _consumer(self) -> "subprocess.Popen[bytes]":
+    def _consumer(self, queue: str) -> "subprocess.Popen[bytes]":
+        """Consumes only one flow, so that the executors of the others do not start during the measurement."""
         self._forget()
-        return self.here.consumer("flows")
+        return self.here.start("-m", "postroom", "process_queue", "--app", "benchmarks.apps.flows", "--queue", queue)
 
     def _forget(self) -> None:
         for file in ("began", "ended"):
