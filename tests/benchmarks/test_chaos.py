@@ -1,8 +1,12 @@
 """Single rounds of the soak chaos. Many of them: ``make soak CASE=chaos``."""
 
+from random import Random
+from typing import get_args
+
 import pytest
 
 from benchmarks.soaks.chaos.faults import FAULTS
+from benchmarks.soaks.chaos.programs import FlowLoad, Operation, draw_program, walk
 from benchmarks.soaks.chaos.soak import plan_of, run
 from benchmarks.soaks.chaos.workloads import WORKLOADS
 
@@ -11,14 +15,23 @@ def holds(broker, seed, parts):
     """``parts``: the workloads and faults for which the seed was chosen."""
     plan = plan_of(seed, broker)
     drawn = {workload.queue for workload in plan.workloads} | {step.fault for step in plan.steps}
+    drawn |= {"flows"} if plan.flows else set()
     assert drawn >= set(parts.split()), "the generator has changed: choose a seed that draws these"
     result = run(broker, seed=seed)
     assert result.held, result.line()
     assert result.figures["runs"] > 0
+    assert result.figures["steps"] > 0 or not plan.flows
 
 
-def test_a_round_on_sqlite():
-    holds("sqlite", 4031, "ordered limited once plain kill_publisher kill_executor kill_consumer")
+@pytest.mark.parametrize(
+    ("seed", "parts"),
+    [
+        (4031, "ordered limited once plain kill_publisher kill_executor kill_consumer"),
+        (79625, "flows kill_executor kill_consumer"),
+    ],
+)
+def test_a_round_on_sqlite(seed, parts):
+    holds("sqlite", seed, parts)
 
 
 @pytest.mark.postgres
@@ -26,7 +39,7 @@ def test_a_round_on_sqlite():
     ("seed", "parts"),
     [
         (11793, "limited once unique crash_broker kill_consumer"),
-        (30, "once cut_over fail_over"),
+        (30, "once flows cut_over fail_over"),
         (8, "backlog restore_backup fail_over crash_broker"),
     ],
 )
@@ -36,7 +49,7 @@ def test_a_round_on_postgresql(postgres_installed, seed, parts):
 
 @pytest.mark.rabbitmq
 def test_a_round_on_rabbitmq(rabbit_installed):
-    holds("rabbitmq", 37802, "backlog limited once slow cut_connections kill_relay kill_consumer kill_executor")
+    holds("rabbitmq", 37802, "backlog limited once slow flows cut_connections kill_relay kill_consumer kill_executor")
 
 
 def test_a_seed_always_draws_the_same_plan():
@@ -48,3 +61,10 @@ def test_every_workload_and_fault_is_drawn_and_some_rounds_have_no_fault():
     assert len({workload.queue for plan in plans for workload in plan.workloads}) == len(WORKLOADS)
     assert {step.fault for plan in plans for step in plan.steps} == set(FAULTS)
     assert not all(plan.steps for plan in plans)
+
+
+def test_every_operation_of_a_flow_is_drawn():
+    programs = [draw_program(Random(seed), FlowLoad(failing=0.15), may_bury=True) for seed in range(200)]
+    operations = [operation for program in programs for _, operation in walk(program)]
+    for field in ("kind", "trouble"):
+        assert {getattr(each, field) for each in operations} == set(get_args(Operation.__annotations__[field]))

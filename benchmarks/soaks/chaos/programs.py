@@ -61,10 +61,10 @@ class Step(Struct, frozen=True, omit_defaults=True):
 
 def draw_load(chance: Random) -> FlowLoad:
     return FlowLoad(
-        concurrency=chance.choice((2, 4, 8)),
-        timeout=chance.choice((1.0, 2.0, 2.0, 6.0)),
+        concurrency=chance.choice((4, 1, 8)),
+        timeout=chance.choice((1.0, 6.0, 2.0, 2.0)),
         transactions=chance.choice((0, 0.5, 0.5, 1)),
-        failing=chance.choice((0, 0.15, 0.15)),
+        failing=chance.choice((0.15, 0, 0.15)),
         cancelled=chance.choice((0, 0.25, 0.25)),
     )
 
