@@ -8,7 +8,9 @@ from postroom.brokers.base import Delivery
 from postroom.consumer import executor_process
 from postroom.consumer.executor_process import ExecutorProcess
 from postroom.consumer.in_flight import InFlightEvent
+from postroom.executor.failure import Recalled
 from postroom.executor.protocol import QueueDeclaration, Start
+from postroom.executor.slot import Slot
 from postroom.queues.assign import WorkerKind
 from postroom.wire.message import Message, new_id
 
@@ -60,3 +62,24 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
         executor.process.wait()
 
     asyncio.run(pass_by())
+
+
+def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The consumer has then told somebody that the event is cancelled, and its ``Recall`` may arrive too late."""
+    monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])
+
+    async def hold_back() -> None:
+        executor = ExecutorProcess(Start("", {}, [], False), 1.0, asyncio.get_running_loop())
+        executor.serve([DECLARED])
+        started, held = (InFlightEvent(Delivery("q", Message(new_id(), b"1", {}, 0.0), 0, tag)) for tag in (1, 2))
+        executor.run("q", [started, held])
+        slot = Slot(executor._scoreboard, 0, None)
+        slot.arm(1)
+        assert (executor.hold_back(started), executor.hold_back(held)) == (False, True)
+        with pytest.raises(Recalled):
+            slot.arm(2)
+        executor.take([2])
+        slot.arm(2)  # for the next event at this place
+        executor.ended(executor.process.wait())
+
+    asyncio.run(hold_back())

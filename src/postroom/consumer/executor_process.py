@@ -99,6 +99,7 @@ class ExecutorProcess:
         self.done = 0  # events consumed so far
         self.memory = 0  # peak usage, in bytes
         self._latest_place = 0
+        self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
         fds = (inherited.fileno(), self._scoreboard.fd)
         command = python("-m", "postroom.executor", *map(str, fds))
@@ -146,6 +147,9 @@ class ExecutorProcess:
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
         """Removes and returns the events at these places on the scoreboard."""
         taken = [self.events.pop(place) for place in places]
+        for place in self._recalled and self._recalled - self.events.keys():
+            self._recalled.remove(place)
+            self._scoreboard.recalled[place] = False
         for event in taken:
             self.load[event.delivery.queue] -= 1
         return taken
@@ -157,6 +161,15 @@ class ExecutorProcess:
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether this executor holds the event and has not started it."""
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
+
+    def hold_back(self, event: InFlightEvent) -> bool:
+        """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
+        for place, each in self.events.items():
+            if each is event and self._scoreboard.states[place] == SENT:
+                self._recalled.add(place)
+                self._scoreboard.recalled[place] = True
+                return self._scoreboard.states[place] == SENT
+        return False
 
     def busy(self) -> list[Busy]:
         now = time.monotonic()
@@ -361,7 +374,7 @@ class Executors:
         """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
         because it has not started, or because ``how`` allows stopping a running event."""
         for executor in self.all:
-            if executor.has_not_started(event):
+            if executor.hold_back(event):
                 if not executor.alone:
                     executor.send(Recall(event.delivery.queue))
                 return True

@@ -89,8 +89,8 @@ class WorkerTasks:
         runner = self._runner
         error: BaseException | None = None
         reply: bytes | None = None
-        slot.arm(item.place)
         try:
+            slot.arm(item.place)
             # An extension reads from a database before it admits a step.
             payload = await asyncio.to_thread(runner.open, item) if h.STEP in item.headers else runner.open(item)
             events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)

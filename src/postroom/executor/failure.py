@@ -24,6 +24,10 @@ class Expired(Exception):
     """The event's deadline passed before it started. For a request, its caller has stopped waiting."""
 
 
+class Recalled(Exception):
+    """The consumer has asked for the event back just before it started."""
+
+
 _KINDS: Final = {
     Expired: FailureKind.EXPIRED,
     Retry: FailureKind.RETRY,

@@ -270,7 +270,11 @@ class Scoreboard:
     exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
     has been busy, because all processes of a machine share the monotonic clock.
 
-    ``states`` is indexed by an event's place. A slot has five numbers of 8 bytes: the place of its event (the first
+    ``states`` and ``recalled`` are indexed by an event's place. The consumer sets ``recalled`` and then reads the
+    state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
+    unstarted never starts.
+
+    A slot has five numbers of 8 bytes: the place of its event (the first
     of a batch), the event's start time, a copy of that time which the consumer writes to cancel the event, and a time
     limit that replaces the queue's, with the start time for which it holds.
     """
@@ -278,17 +282,18 @@ class Scoreboard:
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
         states = 40 * slots
-        size = states + PLACES
+        size = states + 2 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
         self._memory = mmap.mmap(fd, size)
         with memoryview(self._memory) as memory:
-            self.states = memory[states:]
+            self.states = memory[states : states + PLACES]
+            self.recalled = memory[states + PLACES :]
             self._places = memory[:states].cast("Q")
             self._times = memory[:states].cast("d")
 
     def close(self) -> None:
-        for view in (self.states, self._places, self._times):
+        for view in (self.states, self.recalled, self._places, self._times):
             view.release()
         self._memory.close()
         os.close(self.fd)

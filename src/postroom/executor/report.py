@@ -6,9 +6,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Final
+from typing import Any, Final
 
-from .protocol import FINISHED, Done, Failed, Item, Scoreboard
+from .failure import Recalled
+from .protocol import FINISHED, Done, GaveBack, Item, Scoreboard
 from .runner import QueueRunner
 
 MAX_BUFFERED: Final = 100  # events that are reported in one message
@@ -29,7 +30,7 @@ class Report:
         self,
         runner: QueueRunner,
         scoreboard: Scoreboard,
-        send: Callable[[Done | Failed], None],
+        send: Callable[[Any], None],
         waiting: "SimpleQueue[None] | None" = None,
         measures_memory: bool = False,
         errors: dict[int, BaseException] | None = None,
@@ -50,6 +51,9 @@ class Report:
         """Reports the outcome of one event: its ``error``, its ``reply``, or plain success."""
         seconds, place = time.monotonic() - started, item.place
         if error is not None:
+            if isinstance(error, Recalled):
+                self._send(GaveBack([place]))
+                return
             if self.errors is not None:
                 self.errors[place] = error
             failed = self.runner.failed(item, error, seconds)

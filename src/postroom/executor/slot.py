@@ -7,6 +7,7 @@ from collections.abc import Callable
 from postroom.queues.signals import EventCancelled, TimeLimitReached
 
 from . import stack
+from .failure import Recalled
 from .protocol import Scoreboard
 
 
@@ -33,10 +34,12 @@ class Slot:
         self._thread = threading.get_ident()
 
     def arm(self, place: int) -> None:
-        """Marks the event as running on the calling thread, and starts its time limit."""
+        """Marks the event as running on the calling thread, and starts its time limit. Raises Recalled."""
         self._thread = threading.get_ident()
         self._fired = None
         self.started = self._scoreboard.occupy(self._slot, place)
+        if self._scoreboard.recalled[place]:
+            raise Recalled
         self._armed = True
 
     def restart(self, limit: float | None = None) -> None:
