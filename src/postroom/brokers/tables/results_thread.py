@@ -1,12 +1,13 @@
 """Runs all threads' statements on the table ``results`` in one thread, which batches concurrent ones."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from msgspec import Struct
 
 from postroom.errors import BrokerError
-from postroom.threads import Gate, ServiceThread, gate
+from postroom.threads import ServiceThread, gate
 
 STATEMENT_TIMEOUT: Final = 30.0
 
@@ -18,12 +19,12 @@ MAX_BATCH_SIZE: Final = 100
 
 
 class Query(Struct, eq=False):
-    """A statement whose caller waits at ``gate``. ``found`` gets the rows, or their number if it ``changes`` rows."""
+    """A statement. ``found`` gets the rows, or their number if it ``changes`` rows, before ``answered`` is called."""
 
     statement: str
     values: Sequence[Any]
     changes: bool
-    gate: Gate
+    answered: Callable[[], object]
     found: Any = None
     error: Exception | None = None
 
@@ -45,10 +46,29 @@ class ResultsThread:
         self._thread: ServiceThread[Query] = ServiceThread("postroom-results", self._work, disconnect, IDLE_TIMEOUT)
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        query = Query(statement, values, changes, gate())
+        answered = gate()
+        query = Query(statement, values, changes, answered.open)
         self._thread.put(query)
-        if not query.gate.wait(2 * STATEMENT_TIMEOUT):
+        if not answered.wait(2 * STATEMENT_TIMEOUT):
             raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
+        return self._answer_to(query)
+
+    async def call_async(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        """Runs a statement without occupying a thread of the caller's. The caller must limit how long it waits."""
+        import asyncio
+
+        loop, answered = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(answered.set)
+
+        query = Query(statement, values, changes, wake)
+        self._thread.put(query)
+        await answered.wait()
+        return self._answer_to(query)
+
+    def _answer_to(self, query: Query) -> Any:
         if query.error is not None:
             raise self._failure(query.error) from query.error
         return query.found
@@ -66,4 +86,4 @@ class ResultsThread:
                 for query in batch:
                     query.error = query.error or error
             for query in batch:
-                query.gate.open()
+                query.answered()

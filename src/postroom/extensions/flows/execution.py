@@ -203,11 +203,19 @@ class Execution:
         return StepKey(self.definition.queue.name, self.journal.id, step.name, 0, 1)
 
     def finish(self, step: Step, result: Encoded) -> None:
+        step.row = self.journal.checkpoint(step.name, StepState.DONE, *self._finished(step, result))
+
+    async def try_finish(self, step: Step, result: Encoded) -> bool:
+        """Does what ``finish`` does without blocking, or returns False."""
+        step.row = await self.journal.try_checkpoint(step.name, *self._finished(step, result))
+        return step.row is not None
+
+    def _finished(self, step: Step, result: Encoded) -> tuple[str, bytes]:
+        """Returns the source and the body of a step's checkpoint, whose storing gets a time limit of its own."""
         assert step.source is not None
         self._attempt.restart_time_limit()
         body, shape = result
-        source = structs.replace(step.source, shape=shape).text()
-        step.row = self.journal.checkpoint(step.name, StepState.DONE, source, body)
+        return structs.replace(step.source, shape=shape).text(), body
 
     def fail(self, step: Step, error: BaseException) -> None:
         """Raises StepFailed after the step's last attempt. Otherwise unwinds the function, so that it is retried."""

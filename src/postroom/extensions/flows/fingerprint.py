@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from postroom.wire.codec import is_pydantic
 
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"
 """The path of a field that is present if the arguments contain an object of which only the type is hashed."""
 
@@ -101,13 +102,16 @@ def first_version_digest_of(arguments: Any) -> str:
     return _digest(_encode_as_before, arguments)
 
 
-def field_hashes(arguments: Any) -> dict[str, str]:
-    """Returns a hash for each field of the dataclasses, structs and models in the arguments, and one for the rest."""
+def field_hashes(arguments: Any, digest: str) -> dict[str, str]:
+    """Returns a hash for each field of the dataclasses, structs and models in the arguments, and one for the rest.
+    ``digest`` is their ``call_digest_of``."""
+    if digest and type(arguments) is tuple and not arguments[1] and _SCALARS.issuperset(map(type, arguments[0])):
+        return {"": digest}
     parts: defaultdict[str, list[str]] = defaultdict(list)
     try:
         _collect(arguments, "", parts)
     except (RecursionError, TypeError, ValueError, OverflowError):
-        return {"": digest_of(arguments), OPAQUE: ""}
+        return {"": digest, OPAQUE: ""}
     return {path: _hash(ascii(values).encode(), 6) for path, values in parts.items()}
 
 
@@ -119,14 +123,14 @@ def same_fields(before: dict[str, str], now: dict[str, str]) -> bool:
 
 def _collect(value: Any, path: str, parts: "defaultdict[str, list[str]]") -> None:
     here = parts[path]
-    if value is None or type(value) in (str, int, float, bool):
+    if type(value) in _SCALARS:
         here.append(repr(value))
     elif isinstance(value, dict):
         here.append(f"{{{len(value)}")
         for key in sorted(value, key=repr):
             _collect(key, path, parts)
             _collect(value[key], path, parts)
-    elif fields := fields_of(value):
+    elif type(value) not in (list, tuple) and (fields := fields_of(value)):
         here.append(type(value).__name__)
         for name, field in fields.items():
             _collect(field, f"{path}.{name}", parts)

@@ -122,6 +122,8 @@ def check(function: object, may_be_async: bool, once: bool) -> None:
     """Raises DeclarationError if the object cannot be called as a step."""
     if isinstance(function, partial):
         function = function.func
+    if callable(function) and ((may_be_async and not once) or not is_async(function)):
+        return
     name = getattr(function, "__qualname__", None) or f"{function!r:.80}"
     if not callable(function):
         if inspect.iscoroutine(function):
@@ -130,17 +132,16 @@ def check(function: object, may_be_async: bool, once: bool) -> None:
             f"a step is a function, and this is {name}. Give the function itself, and not what it returns: "
             "run.step(charge, order), or run.all(partial(charge, order))"
         )
-    if once and is_async(function):
+    if once:
         raise DeclarationError(
             f"{name} cannot run once, because Django has no async transactions: make it a plain def"
         )
-    if not may_be_async and is_async(function):
-        raise DeclarationError(
-            f"{name} is async, so it can only be a step of an async flow: write async def there too"
-        )
+    raise DeclarationError(f"{name} is async, so it can only be a step of an async flow: write async def there too")
 
 
 def is_async(function: Callable[..., Any]) -> bool:
+    if type(function) is FunctionType:
+        return inspect.iscoroutinefunction(function)
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 

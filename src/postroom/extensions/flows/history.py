@@ -8,7 +8,6 @@ The times of the checkpoints put them in the order of the function. So a step th
 just after that of the checkpoint before it.
 """
 
-import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -30,7 +29,6 @@ SPACING: Final = 0.001
 INSERTED_SPACING: Final = 0.00002
 """Seconds between the times of two checkpoints, at least, and between those of inserted ones."""
 
-_NUMBERED: Final = re.compile(r"(.*?)(?:#(\d+))?")
 _USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue this flow"
 
 
@@ -102,9 +100,9 @@ class History:
         return row.step, row
 
     def _parse(self, name: str) -> tuple[str, int]:
-        found = _NUMBERED.fullmatch(name.removesuffix(self._suffix))
-        assert found is not None
-        return found[1], int(found[2] or 1)
+        name = name.removesuffix(self._suffix)
+        base, mark, number = name.rpartition("#")
+        return (base, int(number)) if mark and number.isdecimal() else (name, 1)
 
     def _name(self, base: str, number: int) -> str:
         return (base if number == 1 else f"{base}#{number}") + self._suffix

@@ -3,10 +3,13 @@
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 import msgspec
 
+from postroom.brokers.tables.results_thread import ResultsThread
+from postroom.errors import BrokerError
 from postroom.extensions.results.results import MAX_RETENTION, Row
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.queues.signals import Drop, Retry
@@ -123,6 +126,18 @@ class Journal:
                 row = found
                 break
         return self._noted(row)
+
+    async def try_checkpoint(self, name: str, source: str, body: bytes) -> Row | None:
+        """Stores a step's result without a thread, which is much faster. Returns None in any unusual case, which
+        ``checkpoint`` must then handle."""
+        table = self.store.broker.results
+        if self._unwritten or not isinstance(table, ResultsThread):
+            return None
+        row = Row(name, 0, StepState.DONE, source, body, self.history.next_time())
+        with suppress(BrokerError):
+            if await self._results.add_step_async(table, self.id, self._stored.version, row):
+                return self._noted(row)
+        return None
 
     def advance(self, row: Row, state: StepState, body: bytes) -> Row:
         """Changes a checkpoint's state, and returns the stored checkpoint."""

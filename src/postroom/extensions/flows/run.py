@@ -230,7 +230,8 @@ class AsyncRun(_Operations):
                 except FAILURES as error:
                     await call_in_thread(partial(execution.fail, step, error))
                 else:
-                    await call_in_thread(partial(execution.finish, step, result))
+                    if not await execution.try_finish(step, result):
+                        await call_in_thread(partial(execution.finish, step, result))
             return await self._unless_cancelled(partial(execution.result_of, step))
 
     async def _unless_cancelled(self, act: Callable[[], T]) -> T:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -58,14 +58,17 @@ class StepCall:
         self.location = self.identity.partition(" ")[0]
         self.digest = call_digest_of(arguments)
         self._functions = functions
+        self._fields: dict[str, str] | None = None
         self._arguments = arguments
         self._old_arguments = old_arguments
 
-    @cached_property
+    @property
     def fields(self) -> dict[str, str]:
-        return field_hashes(self._arguments)
+        if self._fields is None:  # not ``cached_property``, whose lock all threads share in Python 3.11
+            self._fields = field_hashes(self._arguments, self.digest)
+        return self._fields
 
-    @cached_property
+    @property
     def names(self) -> list[str]:
         """The bare names of the functions that the step calls."""
         return sorted({name for function in self._functions for name in names_in(function)})

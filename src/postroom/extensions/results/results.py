@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, ResultsTable
+from postroom.brokers.tables.results_thread import ResultsThread
 from postroom.errors import Unsupported
 from postroom.runtime.runtime import broker, current
 
@@ -167,6 +168,11 @@ class Results:
     def add_step(self, event: str, version: float, row: Row) -> bool:
         """Inserts a checkpoint. Returns False if it exists already, or if the flow's row has another version."""
         return self._add_if(_ADD_IF_VERSION, event, row, version)
+
+    async def add_step_async(self, table: ResultsThread, event: str, version: float, row: Row) -> bool:
+        """Does what ``add_step`` does, in a broker's own table and without a thread. It is not retried."""
+        values = self._queue, event, *structs.astuple(row), self._queue, event, version
+        return bool(await table.call_async(_ADD_IF_VERSION, _plain(values), True))
 
     def add_item(self, event: str, row: Row, seed: str) -> bool:
         """Inserts an item's result, if its step has this seed and is not given up. Without a seed, the flow must only
