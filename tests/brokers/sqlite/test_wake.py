@@ -8,6 +8,7 @@ import socket
 import tempfile
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -33,7 +34,7 @@ def test_a_consumer_of_many_queues_reports_all(database) -> None:
         contextlib.closing(wake.WakeSocket(database)) as consumer,
     ):
         assert asker.address is not None
-        questions.answer(consumer, asker.address, reports)
+        questions.answer(consumer, asker.address, None, SimpleNamespace(asked=lambda question: reports))
         received: list[WorkerReport] = []
         with contextlib.suppress(BlockingIOError):
             while True:
