@@ -26,7 +26,9 @@ _ENDED: Final = tuple(map(int, ENDED))
 _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 _COLUMNS: Final = "step, item, state, source, body, at"
 _EVENT: Final = "queue = %s AND event = %s"
-_OWN: Final = f"{_EVENT} AND step = '' AND item = 0"
+# With ``step = ''``, PostgreSQL may choose the partial index of flows, and read all flows of the queue to find one.
+_IS_OWN: Final = "step <= '' AND item = 0"
+_OWN: Final = f"{_EVENT} AND {_IS_OWN}"
 _ADD: Final = f"""
 INSERT INTO results (queue, event, expires, {_COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)
 ON CONFLICT DO NOTHING
@@ -42,8 +44,8 @@ _VERSION: Final = "abs(at - %s) < 0.0004"
 _IS_OPEN: Final = (
     f"step = %s AND item = 0 AND state IN ({StepState.RESERVED:d}, {StepState.STARTED:d}) AND source LIKE %s"
 )
-_ADD_IF_VERSION: Final = _ADD_IF.format(f"step = '' AND item = 0 AND {_VERSION}")
-_ADD_IF_ALIVE: Final = _ADD_IF.format(f"step = '' AND item = 0 AND state NOT IN {_ENDED}")
+_ADD_IF_VERSION: Final = _ADD_IF.format(f"{_IS_OWN} AND {_VERSION}")
+_ADD_IF_ALIVE: Final = _ADD_IF.format(f"{_IS_OWN} AND state NOT IN {_ENDED}")
 _ADD_IF_OPEN: Final = _ADD_IF.format(_IS_OPEN)
 _AWAITS_ITEM: Final = f"""
 SELECT 1 FROM results WHERE {_EVENT} AND {_IS_OPEN}
@@ -55,6 +57,7 @@ UPDATE results SET state = %s, body = %s WHERE {_EVENT} AND step = %s AND item =
 _DELETE: Final = f"DELETE FROM results WHERE {_EVENT} AND "  # noqa: S608
 _STEPS: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step <> ''"  # noqa: S608
 _ONE: Final = f"SELECT {_COLUMNS} FROM results WHERE {_EVENT} AND step = %s AND item = %s"  # noqa: S608
+_OWN_ROW: Final = f"SELECT {_COLUMNS} FROM results WHERE {_OWN}"  # noqa: S608
 _ITEMS: Final = f"SELECT item FROM results WHERE {_EVENT} AND step = %s AND item >= %s ORDER BY item LIMIT %s"  # noqa: S608
 _LAST_ITEM: Final = f"""
 SELECT MAX(item), MAX(CASE WHEN source = %s THEN 1 ELSE 0 END) FROM results WHERE {_EVENT} AND step = %s
@@ -154,7 +157,8 @@ class Results:
 
     def one(self, event: str, step: str = "", item: int = 0) -> Row | None:
         """Returns the row of a step's item, or by default the event's own row."""
-        found = self._rows(_ONE, self._queue, event, step, item)
+        key = self._queue, event
+        found = self._rows(_ONE, *key, step, item) if step else self._rows(_OWN_ROW, *key)
         return _row(found[0]) if found else None
 
     def add(
