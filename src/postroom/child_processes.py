@@ -14,6 +14,8 @@ from typing import Any, Final
 PYTHONPATH_BEFORE: Final = "POSTROOM_PYTHONPATH_BEFORE"
 """The environment variable that saves the user's PYTHONPATH while a process of Postroom's runs with another one."""
 
+PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
+
 _handlers: Final[dict[int, tuple[Callable[..., object], Any]]] = {}  # ours, and what was there before
 _masks: Final[dict[int, Any]] = {}  # the signals that were blocked before a fork, by the thread that forks
 
@@ -25,6 +27,15 @@ def python(*words: str) -> list[str]:
 
     options = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # multiprocessing uses it too
     return [sys.executable, *options, *words]
+
+
+def prctl(option: int, value: int | bytes) -> bool:
+    """Sets one of Linux's options for this process (https://man7.org/linux/man-pages/man2/prctl.2.html). Returns
+    whether that has worked."""
+    import ctypes  # most consumers do not need it
+
+    argument = ctypes.c_ulong(value) if isinstance(value, int) else value
+    return sys.platform == "linux" and not ctypes.CDLL(None).prctl(option, argument)
 
 
 def hear_signals() -> None:

@@ -7,12 +7,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
+from postroom.executor.fork import TEMPLATE_NAME
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Message, new_id
 from testbed.waiting import PATIENCE, eventually
@@ -146,11 +147,20 @@ class Stage:
 
 
 def children(pid: int) -> list[int]:
-    """The processes that this one has started."""
-    try:
-        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except OSError:
-        return []
+    """The child processes of this one, except a consumer's template."""
+    return [child for child, name in _named_children(pid) if name != TEMPLATE_NAME]
+
+
+def templates(pid: int) -> list[int]:
+    """The processes from which this consumer forks its executors."""
+    return [child for child, name in _named_children(pid) if name == TEMPLATE_NAME]
+
+
+def _named_children(pid: int) -> Iterator[tuple[int, bytes]]:
+    with contextlib.suppress(OSError):
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            with contextlib.suppress(OSError):
+                yield int(child), Path(f"/proc/{child}/comm").read_bytes().strip()
 
 
 def alive(pid: int) -> bool:

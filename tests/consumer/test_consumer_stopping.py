@@ -100,7 +100,7 @@ def test_executors_end_with_their_consumer(stage: Stage) -> None:
 def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(stage: Stage, why: str) -> None:
     source = stage.folder / "src"
     shutil.copytree(ROOT / "src", source)
-    words = ("process_queue", "--app", "tests.apps.shapes", "--queue", "two")
+    words = ("process_queue", "--app", "tests.apps.shapes", "--queue", "two", "--no-fork")
     consumer = stage.start("-m", "postroom", *words, PYTHONPATH=f"{source}:{ROOT}")
     stage.publish("two", {"do": "gate", "n": 0})
     stage.until(lambda: stage.ns("begin"))

@@ -33,7 +33,8 @@ def test_the_consumer_rests_while_an_executor_ends_without_grace(monkeypatch: py
     monkeypatch.setattr(executor_process, "python", lambda *words: ["sleep", "60"])
 
     async def end() -> int:
-        executor = ExecutorProcess(Start("", {}, [], False), 0.0, asyncio.get_running_loop())
+        executor = ExecutorProcess(0.0, asyncio.get_running_loop())
+        executor.spawn(Start("", {}, [], False))
         looked = executor.events = Looked()
         executor.end()
         await asyncio.sleep(0.3)
@@ -50,8 +51,9 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
     monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])  # nobody need run them
 
     async def pass_by() -> None:
-        executor = ExecutorProcess(Start("", {}, [], False), 1.0, asyncio.get_running_loop())
-        executor.serve([DECLARED])
+        executor = ExecutorProcess(1.0, asyncio.get_running_loop())
+        executor.spawn(Start("", {}, [], False))
+        executor.serve([DECLARED], 1)
         slow, *others = [InFlightEvent(Delivery("q", Message(new_id(), b"", {}, 0.0), 0, None)) for _ in range(30)]
         executor.run("q", [slow])
         for event in others:
@@ -69,11 +71,12 @@ def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(executor_process, "python", lambda *words: ["true"])
 
     async def hold_back() -> None:
-        executor = ExecutorProcess(Start("", {}, [], False), 1.0, asyncio.get_running_loop())
-        executor.serve([DECLARED])
+        executor = ExecutorProcess(1.0, asyncio.get_running_loop())
+        executor.spawn(Start("", {}, [], False))
+        executor.serve([DECLARED], 1)
         started, held = (InFlightEvent(Delivery("q", Message(new_id(), b"1", {}, 0.0), 0, tag)) for tag in (1, 2))
         executor.run("q", [started, held])
-        slot = Slot(executor._scoreboard, 0, None)
+        slot = Slot(executor._scoreboard)
         slot.arm(1)
         assert (executor.hold_back(started), executor.hold_back(held)) == (False, True)
         with pytest.raises(Recalled):

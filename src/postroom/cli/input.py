@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from postroom.url import masked
@@ -21,6 +22,17 @@ def positive(text: str) -> int:
     number = int(text)
     if number < 1:
         raise argparse.ArgumentTypeError("give a whole number, 1 or more")
+    return number
+
+
+def up_to(most: int) -> Callable[[str], int]:
+    """Returns a parser of integers from 1 to ``most``."""
+
+    def number(text: str) -> int:
+        if not text.isdecimal() or not 1 <= int(text) <= most:
+            raise argparse.ArgumentTypeError(f"give a whole number, from 1 to {most}")
+        return int(text)
+
     return number
 
 

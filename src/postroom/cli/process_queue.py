@@ -4,10 +4,13 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from .app_and_broker import application_for
-from .input import add_seconds, address
+from .errors import UsageError
+from .input import add_seconds, address, seconds, up_to
 
 if TYPE_CHECKING:
     from postroom.consumer.choice import Choice
+
+KILL_AFTER = 8.0
 
 
 def add_arguments(parser: Any) -> None:
@@ -15,7 +18,25 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
-    add_seconds(parser, "--grace", 8.0, "time for running events to finish, at shutdown or after their time limit")
+    parser.add_argument(
+        "--processes",
+        metavar="N",
+        type=up_to(256),
+        help="all queues share one pool of N processes; with only --threads, one for each core of the container",
+    )
+    parser.add_argument(
+        "--threads", metavar="N", type=up_to(1000), help="the threads in each process of that pool; 1 by default"
+    )
+    add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
+    parser.add_argument(
+        "--kill-after",
+        metavar="SECONDS",
+        type=seconds,
+        help=f"time from an event's timeout until its process is killed; {KILL_AFTER:g}, or --grace if that is less",
+    )
+    parser.add_argument(
+        "--no-fork", action="store_true", help="import the application in each process, instead of once"
+    )
     parser.add_argument(
         "--each", action="store_true", help="print a line for each finished event, even if stdout is no terminal"
     )
@@ -36,6 +57,11 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
+    sized = args.processes is not None or args.threads is not None
+    if sized and args.in_process:
+        raise UsageError(
+            "--in-process runs one event at a time, in this process: leave out --processes and --threads"
+        )
     app = application_for(args)
     queues: Choice = "all" if args.all else "shared" if args.shared else list(args.queue)
     flags = {} if args.broker is None else {"broker": args.broker}
@@ -59,8 +85,12 @@ def run(args: Any) -> int:
     import asyncio
 
     from postroom.consumer.consumer import Options, consume
+    from postroom.consumer.pool_size import PoolSize, cores
 
-    return asyncio.run(consume(Options(app, queues, flags, args.grace, each, args.health, style), _watch))
+    kill_after = min(KILL_AFTER, args.grace) if args.kill_after is None else args.kill_after
+    pool = PoolSize(args.processes or cores(), args.threads or 1) if sized else None
+    options = Options(app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork)
+    return asyncio.run(consume(options, _watch))
 
 
 async def _watch(*given: Any) -> None:

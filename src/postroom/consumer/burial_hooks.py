@@ -12,7 +12,8 @@ from postroom.policy.retry import restart_delay
 from postroom.wire.headers import CRASHES, number
 from postroom.wire.message import Headers
 
-from .executor_process import ExecutorProcess, Executors
+from .executor_process import ExecutorProcess
+from .executors import Executors
 from .log import name
 
 log = logging.getLogger("postroom")
@@ -77,9 +78,9 @@ class BurialHooks:
             self._idle_timer.cancel()
         self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT + HOOK_TIMEOUT, self._end_executor)
         failures = 0
-        while self._executor is None or self._executor.stopping or self._executor.process.returncode is not None:
+        while self._executor is None or self._executor.stopping or self._executor.status is not None:
             try:
-                self._executor, _ = await self._executors.first(serves=False)
+                self._executor, _ = await self._executors.first(self._executors.template, serves=False)
             except (DeclarationError, ChildProcessError) as error:
                 if failures == 0:
                     log.error("on_buried cannot be called yet; Postroom keeps trying. The reason:\n%s", error)

@@ -29,11 +29,13 @@ from .ask_broker_url import BrokerURL
 from .burial_hooks import BurialHooks
 from .choice import Choice, chosen, in_short
 from .deliveries import Deliveries
-from .executor_process import ExecutorProcess, Executors
+from .executor_process import ExecutorProcess
+from .executors import Executors
 from .log import Log, name
 from .metrics import MetricsWriter
 from .other_projects import look_for_other_projects
 from .placement import Placement
+from .pool_size import PoolSize
 from .schedule_publisher import Schedules
 from .status import Status
 from .systemd import Systemd
@@ -50,9 +52,10 @@ UPDATED: Final = (
 
 
 class Options(Struct, frozen=True):
-    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown, and also
-    between the soft and the hard time limit. ``each`` prints a line for every event. ``health`` is the address of the
-    health endpoint."""
+    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown, and
+    ``kill_after`` the seconds between the soft and the hard time limit. ``each`` prints a line for every event.
+    ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
+    is one. ``forks`` allows executors to be forked from a template."""
 
     app: str
     queues: Choice
@@ -61,6 +64,9 @@ class Options(Struct, frozen=True):
     each: bool = False
     health: tuple[str, int] | None = None
     log: LogStyle = LogStyle()
+    kill_after: float = 8.0
+    pool: PoolSize | None = None
+    forks: bool = True
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -82,8 +88,8 @@ async def consume(options: Options, watch: Watch) -> int:
         # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
         # ignore until the code is loaded.
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
-    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL)
-    executors = Executors(start, options.grace, loop, on_update=partial(stop.give_up, UPDATED))
+    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks)
+    executors = Executors(start, options.grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED))
     try:
         # The first executor imports the application. Then we know where the broker is.
         importing = loop.create_task(_first_executor(executors, options.app))
@@ -143,7 +149,7 @@ class Consumer:
         deliveries = self._deliveries = Deliveries(
             self._broker, loop, own_name, consumer_log, self._hooks.call, executors, lambda: self._status.reports()
         )
-        self._pools = Placement(executors, deliveries, self._choose, self._serves)
+        self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
         self._schedules = Schedules(self._broker)
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
@@ -158,7 +164,7 @@ class Consumer:
             opening.cancel()
             return 0
         opening.result()
-        self._pools.start(self._first, self._served)
+        self._pools.start(self._first, self._declared, self._served)
         for queue in self._deliveries.queues.values():
             queue.after_outage = time.monotonic() - began > SLOW_CONNECT
         if reloads:
@@ -210,7 +216,7 @@ class Consumer:
 
     def _serves(self, queues: list[QueueDeclaration]) -> None:
         """Updates schedules and hooks when new executors have taken over these queues."""
-        compare_with_broker(queues, self._options.grace, self._deliveries.session.in_hand_limit)
+        compare_with_broker(queues, self._options.kill_after, self._deliveries.session.in_hand_limit)
         self._schedules.serve(queues)
         self._hooks.reload(self._declared)
 

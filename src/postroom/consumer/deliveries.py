@@ -14,7 +14,7 @@ from postroom.policy.report import InHand, WorkerReport
 from postroom.policy.verdict import Moment, Reschedule
 from postroom.wire import headers as h
 
-from .executor_process import Executors
+from .executors import Executors
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder
 from .log import Log
@@ -72,9 +72,9 @@ class Deliveries:
         order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
         queue = self.queues[declaration.name] = QueueState(declaration, order)
 
-    def subscribe(self, queue: QueueState, executors: int) -> None:
-        """Subscribes to the queue, with a prefetch for this number of executors."""
-        queue.executors = executors
+    def subscribe(self, queue: QueueState, executors: int, slots: int) -> None:
+        """Subscribes to the queue, which so many executors serve with so many slots altogether."""
+        queue.executors, queue.slots = executors, slots
         self.adapt(queue)
 
     def unsubscribe(self, queue: QueueState) -> None:
@@ -91,7 +91,8 @@ class Deliveries:
             return
         wanted, had = queue.wanted(), queue.prefetch
         ordered = queue.order is not None
-        if had is None or wanted >= 2 * had or wanted <= had // 2 or (ordered and wanted != had):
+        exact = ordered or (had or 0) < min(wanted, queue.slots)  # otherwise a slot would stay idle
+        if had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had):
             queue.prefetch = wanted
             self.session.subscribe(
                 queue.name, wanted, ordered, queue.throttling is not None, beyond=queue.urgent_beyond
@@ -191,8 +192,7 @@ class Deliveries:
         fed, self._fed = self._fed, {}
         for queue in fed.values():
             if queue.throttling is not None:
-                slots = queue.declaration.concurrency * max(1, queue.executors)
-                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.mean, slots):
+                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.mean, queue.slots):
                     queue.remove(event)
                     self.settlement.postpone(event, delay)
             queue.feed()

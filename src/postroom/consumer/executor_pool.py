@@ -5,7 +5,6 @@ import logging
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain
 from typing import Any, Final
 
 from postroom.executor.protocol import (
@@ -28,9 +27,12 @@ from postroom.policy.retry import restart_delay
 from postroom.policy.verdict import FailureKind
 
 from .deliveries import Deliveries
-from .executor_process import ExecutorProcess, Executors
+from .dispatcher import Dispatcher
+from .executor_process import ExecutorProcess
+from .executors import Executors, Template
 from .in_flight import InFlightEvent
 from .log import name as event_name
+from .pool_size import PoolSize
 from .quarantine import Quarantine
 from .queue_state import QueueState
 from .time_limits import TimeLimits
@@ -39,10 +41,11 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
+STALLED: Final = 0.1  # seconds of run time after which events that wait behind one are sent elsewhere
 
 
 class ExecutorPool:
-    """``size`` executors for a group of queues, plus a quarantine executor while there are suspects.
+    """The executors for a group of queues, plus a quarantine executor while there are suspects.
 
     ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
     first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
@@ -52,9 +55,10 @@ class ExecutorPool:
     def __init__(
         self,
         declarations: list[QueueDeclaration],
-        size: int,
+        size: PoolSize,
         split: Callable[[list[QueueDeclaration], dict[str, str]], None],
         executors: Executors,
+        template: Template,
         deliveries: Deliveries,
     ) -> None:
         self.declarations = declarations
@@ -63,14 +67,17 @@ class ExecutorPool:
         self._size = size
         self._split = split
         self._executors = executors
+        self._template = template
         self._deliveries = deliveries
         self._settlement = deliveries.settlement
-        self._limits = TimeLimits(executors.grace, deliveries.log)
+        self._limits = TimeLimits(executors.kill_after, deliveries.log)
         self._log = deliveries.log
         self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
-        self._retiring: set[ExecutorProcess] = set()  # members that end as soon as a fresh one is ready
+        self._retiring: dict[ExecutorProcess, bool] = {}  # members that are recycled, and if a fresh one is ready
+        self._dispatcher = self._dispatcher_for([])
         self._failures = 0
+        self._start_failed = False
         self._serving = False
         self._timers = Timers()
 
@@ -81,7 +88,7 @@ class ExecutorPool:
     @property
     def served(self) -> list[QueueState]:
         """The pool's queues, or an empty list while it is not serving."""
-        return [self._deliveries.queues[name] for name in self.names] if self._serving else []
+        return self._dispatcher.queues if self._serving else []
 
     @property
     def _able(self) -> bool:
@@ -89,7 +96,7 @@ class ExecutorPool:
 
     @property
     def _missing(self) -> bool:
-        return len(self._members) - len(self._retiring) < self._size
+        return len(self._members) - len(self._retiring) < self._size.processes
 
     # Starting and stopping
 
@@ -97,24 +104,42 @@ class ExecutorPool:
         """Starts the missing executors. Adopts ``first``, which has already imported the application."""
         if self.stopping:
             return
-        if first is not None and first.process.returncode is None:
+        if first is not None and first.status is None:
             first.listen(self._received, self._died)
             self._members.append(first)
-            first.serve(self.declarations)
+            self._serve_in(first)
         while self._missing:
             self._members.append(self.start_one())
 
     def start_one(self, alone: bool = False) -> ExecutorProcess:
         """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
-        executor = self._executors.start(alone=alone)
+        # After a failed start the application is imported again, because its files may have been corrected.
+        executor = self._executors.start(None if self._start_failed else self._template, alone=alone)
         executor.listen(self._received, self._died)
         return executor
+
+    def _serve_in(self, executor: ExecutorProcess) -> None:
+        """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
+        single = len(self.declarations) == 1 and self._size.bounds(self.declarations[0]).each == 1
+        executor.serve(
+            self.declarations, 1 if single or (executor.alone and self._size.threads) else self._size.threads
+        )
+
+    def _dispatcher_for(self, declarations: list[QueueDeclaration]) -> Dispatcher:
+        def later(queue: QueueState, seconds: float) -> None:
+            self._timers.at(f"feed {queue.name}", seconds, self.feed)
+
+        queues = [self._deliveries.queues[declaration.name] for declaration in declarations]
+        for queue, declaration in zip(queues, declarations, strict=True):
+            queue.declaration = declaration
+        return Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
 
     def serve(self) -> None:
         """Makes this pool the one that runs the events of its queues."""
         self._serving = True
-        for queue, declaration in zip(self.served, self.declarations, strict=True):
-            queue.declaration = declaration
+        self._dispatcher = self._dispatcher_for(self.declarations)
+        for queue in self.served:
+            queue.slots = self._dispatcher.bounds[queue.name].total
             queue.attach(self.feed, self._quarantine.arrived)
             if not self._able:
                 self._deliveries.unsubscribe(queue)
@@ -128,7 +153,8 @@ class ExecutorPool:
             log.warning("%s can start again", ", ".join(again))
         for queue in self.served:
             queue.cannot_start = ""
-            self._deliveries.subscribe(queue, self._size)
+            bounds = self._dispatcher.bounds[queue.name]
+            self._deliveries.subscribe(queue, bounds.executors, bounds.total)
 
     def stop(self) -> list[ExecutorProcess]:
         """Stops taking events and starting executors. Returns the remaining executors."""
@@ -157,7 +183,9 @@ class ExecutorPool:
                 executor.progressed(events)
                 return
             case Declared():
-                executor.serve(self.declarations)
+                if executor.process is not None and not self._start_failed and not self.stopping:
+                    self._executors.keep_copy(executor, message, self._template)
+                self._serve_in(executor)
             case Ready():
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
@@ -173,24 +201,25 @@ class ExecutorPool:
     def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
         number = len(outcome.places)
         self._settlement.settle(executor.take(outcome.places), outcome)
-        executor.done += number
+        executor.done[outcome.queue] += number
         if isinstance(outcome, Done):
             executor.memory = outcome.memory
         queue = self._deliveries.queues[outcome.queue]
         queue.measured(outcome.seconds, number)
+        self._dispatcher.ran(queue, outcome.seconds)
         self._deliveries.adapt(queue)
         self._feed_elsewhere([queue])
-        self._recycle_if_due(executor)
+        self._recycle_if_due(executor, queue)
 
     def _became_ready(self, executor: ExecutorProcess) -> None:
         was_able = self._able
         executor.ready = True
-        self._failures = 0
+        self._failures, self._start_failed = 0, False
         self._log.executor_started(self.names)
         if executor.alone:
             return
-        for old in self._retiring:
-            old.end()
+        self._retiring = dict.fromkeys(self._retiring, True)
+        self._end_replaced()
         if not self.first_start.done():
             self.first_start.set_result({})
         if self._serving and not was_able:
@@ -202,18 +231,34 @@ class ExecutorPool:
             executor.end()
             # Workers that need the main thread can start in their own executor. The last one keeps this pool.
             misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
-            if misplaced and len(self.declarations) > 1 and not executor.alone:
-                self._give_away(dict(list(misplaced.items())[: len(self.declarations) - 1]))
-            else:
+            movable = misplaced and executor.shared and not executor.alone
+            if not (movable and self._leave_shared_threads(misplaced)):
                 self.cannot_start(reasons)
             return
         self._give_away(reasons)
-        executor.serve(self.declarations)
+        self._serve_in(executor)
+
+    def _leave_shared_threads(self, reasons: dict[str, str]) -> bool:
+        """Gives each queue in ``reasons`` its own executors. If no other queue remains, the last one keeps this pool,
+        with the size that it has declared. Returns False if there is nothing to change."""
+        if len(self.declarations) == 1 and self._size.threads is None:
+            return False
+        if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
+            self._give_away(leaving)
+        if len(leaving) < len(reasons):
+            self._size = PoolSize(self.declarations[0].processes or 1)
+            for executor in self._members:
+                executor.end()
+            if self._serving:
+                self.serve()
+        return True
 
     def _give_away(self, reasons: dict[str, str]) -> None:
         """Moves the queues named in ``reasons`` to other pools, and recalls their unstarted events."""
         given = [declaration for declaration in self.declarations if declaration.name in reasons]
         self.declarations = [declaration for declaration in self.declarations if declaration.name not in reasons]
+        if self._serving:
+            self._dispatcher = self._dispatcher_for(self.declarations)
         self._split(given, reasons)
         for executor in self._all_executors():
             for name in reasons:
@@ -223,11 +268,9 @@ class ExecutorPool:
     def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
         """The worker seems to need the main thread, so its queue moves to another executor. If that need is certain,
         the event runs again there and no attempt is counted. Otherwise the event has failed like any other."""
-        if failed.queue in self.names and not self.stopping:
-            if len(self.declarations) > 1:
-                self._give_away({failed.queue: "its worker needs the main thread"})
-            else:  # it is the pool's only queue, so it will have the next executor to itself
-                executor.end()
+        is_ours = failed.queue in self.names and not self.stopping
+        if is_ours and not self._leave_shared_threads({failed.queue: "its worker needs the main thread"}):
+            executor.end()  # it is the pool's only queue, so it will have the next executor to itself
         if not failed.needs_main_thread:
             self._finished(executor, failed)
             return
@@ -259,13 +302,8 @@ class ExecutorPool:
         """Sends waiting events to the executors that have room."""
         if not self._serving:
             return
-        suspects = self._quarantine.executor is not None
-        for declaration in self.declarations:
-            queue = self._deliveries.queues[declaration.name]
-            suspects = suspects or bool(queue.alone)
-            if queue.waiting:
-                self._feed(queue)
-        if suspects:
+        self._dispatcher.feed()
+        if self._quarantine.executor is not None or [queue for queue in self._dispatcher.queues if queue.alone]:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
@@ -275,83 +313,85 @@ class ExecutorPool:
             if queue.throttling is not None and queue.feed != self.feed:
                 queue.feed()
 
-    def _feed(self, queue: QueueState) -> None:
-        while queue.waiting:
-            executor = self._least_loaded(queue)
-            room = queue.room(executor.load[queue.name]) if executor is not None else 0
-            if executor is None or room <= 0:
-                return
-            if len(self._members) > 1:
-                # Spread a few events over all executors, so that none is idle while another has several.
-                room = min(room, max(1, -(-len(queue.waiting) // len(self._members))))
-            events, due = queue.next(room, self._with_executors)
-            if events:
-                self.run(executor, queue.name, events)
-                continue
-            if due is not None:
-                self._timers.at(f"feed {queue.name}", due, self.feed)
-            return
-
     def running(self, queue: QueueState) -> list[InFlightEvent]:
         """Returns the queue's events that any executor of this consumer holds."""
-        events = chain.from_iterable(executor.events.values() for executor in self._executors.all)
-        return [event for event in events if event.delivery.queue == queue.name]
+        return self._dispatcher.running(queue)
 
-    def _with_executors(self, queue: QueueState) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
-        running = self.running(queue)
-        return running, filter(self._executors.has_not_started, running)
-
-    def _least_loaded(self, queue: QueueState) -> ExecutorProcess | None:
-        able = [executor for executor in self._members if executor.able]
-        if len(able) < 2:
-            return able[0] if able else None
-        return min(able, key=lambda executor: executor.load[queue.name])
-
-    def run(self, executor: ExecutorProcess, queue: str, events: list[InFlightEvent]) -> None:
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
         """Sends events to the executor, and checks time limits until no executor of the pool has events."""
-        executor.run(queue, events)
+        executor.run(queue.name, events, slots)
         self._timers.at("look", CHECK_INTERVAL, self._check_executors)
+        if queue.declaration.recycle_events is not None:
+            self._recycle_if_due(executor, queue)
 
     def _check_executors(self) -> None:
         if self._serving:
-            self._relieve()
+            self._rebalance()
+        self._end_replaced()
         for executor in self._all_executors():
             if executor.ready and executor.events:
                 self._timers.at("look", CHECK_INTERVAL, self._check_executors)
                 self._limits.enforce(executor)
 
-    def _relieve(self) -> None:
-        """Offers waiting events to other consumers if all slots of a queue stay busy longer than expected."""
-        busy = [each for executor in self._members if executor.ready for each in executor.busy()]
-        for queue in self.served:
-            seconds = [each.seconds for each in busy if each.queue.name == queue.name]
-            all_busy = not queue.is_batch and len(seconds) >= queue.declaration.concurrency * self._size
-            stalled = min(seconds) if all_busy else 0.0
-            if stalled < prefetch.HELD_SECONDS:
-                queue.stall = prefetch.HELD_SECONDS
-            elif stalled > queue.stall:
-                queue.stall = stalled + prefetch.HELD_SECONDS
-                queue.mean = max(queue.mean or 0.0, stalled)
-                self._deliveries.adapt(queue)
-                self._deliveries.share(queue, partial(self._recall, queue))
+    def _rebalance(self) -> None:
+        """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
+        busy = [queue for queue in self.served if queue.waiting or self._dispatcher.held(queue)]
+        for queue, slots in self._dispatcher.expected_slots(busy).items():
+            queue.slots = slots
+            self._deliveries.adapt(queue)
+        running: dict[str, dict[ExecutorProcess, list[float]]] = {}
+        for executor in self._members:
+            for each in executor.busy() if executor.ready else ():
+                running.setdefault(each.queue.name, {}).setdefault(executor, []).append(each.seconds)
+        for queue in busy:
+            if not queue.is_batch:
+                self._relieve(queue, running.get(queue.name, {}))
+
+    def _relieve(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
+        """Takes back the events that wait behind unexpectedly slow ones, if they could run elsewhere in the pool. If
+        all of the queue's slots stay busy, offers them to other consumers. ``running`` has the run times so far."""
+        held = self._dispatcher.held(queue)
+        for executor, seconds in running.items() if held < self._dispatcher.bounds[queue.name].total else ():
+            if executor.load[queue.name] > len(seconds) >= executor.slots[queue.name] and min(seconds) > STALLED:
+                queue.mean = max(queue.mean or 0.0, min(seconds))  # so that they are not sent ahead again
+                executor.send(Recall(queue.name))
+        everywhere = [each for seconds in running.values() for each in seconds]
+        stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
+        if stalled < prefetch.HELD_SECONDS:
+            queue.stall = prefetch.HELD_SECONDS
+        elif stalled > queue.stall:
+            queue.stall = stalled + prefetch.HELD_SECONDS
+            queue.mean = max(queue.mean or 0.0, stalled)
+            self._deliveries.adapt(queue)
+            self._deliveries.share(queue, partial(self._recall, queue))
 
     def _recall(self, queue: QueueState) -> None:
         for executor in self._members:
-            if executor.ready and executor.load.get(queue.name, 0) > queue.declaration.concurrency:
+            if executor.ready and executor.load.get(queue.name, 0) > executor.slots.get(queue.name, 0):
                 executor.send(Recall(queue.name))
 
     # Recycling and deaths
 
-    def _recycle_if_due(self, executor: ExecutorProcess) -> None:
-        """Replaces an executor that has reached its event or memory limit. It works until the new one is ready."""
-        if self.stopping or executor.alone or executor in self._retiring:
+    def _recycle_if_due(self, executor: ExecutorProcess, queue: QueueState) -> None:
+        """Replaces an executor that reaches the ``recycle_events`` of a queue that it runs, or a memory limit. It
+        works within its ``allowance`` until the new one is ready."""
+        if self.stopping or executor in self._retiring:
+            self._end_replaced()
             return
-        for declaration in self.declarations:
-            events, memory = declaration.recycle_events, declaration.recycle_memory
-            if (events is not None and executor.done >= events) or (memory is not None and executor.memory >= memory):
-                self._retiring.add(executor)
-                self.start()
-                return
+        most = queue.declaration.recycle_events
+        spent = most is not None and executor.done.total() + executor.load[queue.name] >= most
+        if executor.alone:
+            if spent and not executor.events:
+                executor.end()
+        elif spent or (executor.memory and any(_is_over_memory(executor, each) for each in self.declarations)):
+            self._retiring[executor] = False
+            self.start()
+
+    def _end_replaced(self) -> None:
+        """Ends the recycled executors whose successors are ready, once they have started the events they counted."""
+        for executor, replaced in self._retiring.items():
+            if replaced and not executor.stopping and not executor.has_unstarted_counted():
+                executor.end()
 
     def _died(self, executor: ExecutorProcess, status: int) -> None:
         how = "was killed at its hard time limit" if executor.overdue else how_it_ended(status)
@@ -361,7 +401,7 @@ class ExecutorPool:
             self._settlement.consumed([event], None)
         if not executor.alone:
             self._members.remove(executor)
-            self._retiring.discard(executor)
+            self._retiring.pop(executor, None)
         fed = self._quarantine.died(executor, how)
         if not self.stopping:
             self._replace(executor, how, idle)
@@ -374,6 +414,7 @@ class ExecutorPool:
             if not executor.stopping:
                 self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
             self._failures += 1
+            self._start_failed = True
             if not self._able and not executor.alone:  # an ordinary executor may still be starting
                 for queue in self.served:
                     self._deliveries.unsubscribe(queue)
@@ -387,6 +428,10 @@ class ExecutorPool:
         elif self._missing:
             self._timers.at(f"start {len(self._members)}", delay, self.start)
         self.feed()
+
+
+def _is_over_memory(executor: ExecutorProcess, queue: QueueDeclaration) -> bool:
+    return queue.recycle_memory is not None and executor.memory >= queue.recycle_memory
 
 
 def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:

@@ -8,39 +8,38 @@ import signal
 import socket
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec import Struct
 
-from postroom.brokers.base import Cancelling
 from postroom.child_processes import python
-from postroom.errors import DeclarationError
 from postroom.executor.protocol import (
+    CANCELLED,
     FINISHED,
     PLACES,
     READ_AT_ONCE,
     RUNNING,
     SENT,
     SOFT_LIMIT,
-    Declared,
     Down,
+    Fork,
+    Forked,
     Frames,
     Item,
     QueueDeclaration,
-    Recall,
     Scoreboard,
     Serve,
     Start,
-    StartFailed,
     Stop,
     Up,
     Work,
     frame,
     new_scoreboard_file,
 )
-from postroom.policy.blame import how_it_ended
 from postroom.queues.assign import WorkerKind
+from postroom.wire import headers as h
 from postroom.wire.event import Progress
 
 from .in_flight import InFlightEvent, InFlightState
@@ -51,7 +50,7 @@ Callback = Callable[["ExecutorProcess", Any], None]
 class Busy(Struct, frozen=True):
     """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
     monotonic start time, and ``seconds`` the run time so far. ``stack`` is the worker's last reported stack, if
-    any, and ``limit`` the time limit in seconds."""
+    any. ``limit`` is the soft time limit, and ``margin`` the seconds from there to the event's own hard limit."""
 
     queue: QueueDeclaration
     slot: int
@@ -60,25 +59,34 @@ class Busy(Struct, frozen=True):
     seconds: float
     stack: str
     limit: float | None
+    margin: float | None
 
     @property
-    def late(self) -> float:
-        """Seconds since the event reached its time limit or was cancelled. Negative if neither has happened."""
-        limit = -math.inf if self.limit is None else self.seconds - self.limit
-        if self.event.cancelled is None:
-            return limit
-        return max(limit, self.since + self.seconds - self.event.cancelled.at)
+    def past_limit(self) -> float:
+        """Seconds since the event reached its soft time limit. Negative if it has not."""
+        return -math.inf if self.limit is None else self.seconds - self.limit
+
+    @property
+    def past_cancel(self) -> float:
+        """Seconds since the event was cancelled. Negative if it was not."""
+        return -math.inf if self.event.cancelled is None else self.since + self.seconds - self.event.cancelled.at
 
 
 class ExecutorProcess:
-    """One executor process. If ``serves`` is false, it runs only hooks. With ``alone``, it runs suspects, one at a
-    time."""
+    """One executor process, which ``spawn`` or ``fork`` starts. If ``serves`` is false, it is a template or runs
+    hooks. With ``alone``, it runs suspects, one at a time. ``forget`` is called first when it has ended."""
 
     def __init__(
-        self, start: Start, grace: float, loop: asyncio.AbstractEventLoop, serves: bool = True, alone: bool = False
+        self,
+        grace: float,
+        loop: asyncio.AbstractEventLoop,
+        serves: bool = True,
+        alone: bool = False,
+        forget: Callable[["ExecutorProcess"], None] = lambda _: None,
     ) -> None:
-        self._sock, inherited = socket.socketpair()
-        for end in (self._sock, inherited):
+        self._sock, self._inherited = socket.socketpair()
+        self._forget = forget
+        for end in (self._sock, self._inherited):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
         self.listen(lambda *_: None, lambda *_: None)
         self._grace = max(0.1, grace)  # with less, ``end`` would poll in a busy loop
@@ -87,47 +95,75 @@ class ExecutorProcess:
         self._frames = Frames(Up)
         self._unsent = bytearray()
         self._scoreboard = Scoreboard(new_scoreboard_file())
-        self.queues: list[QueueDeclaration] = []
+        self.queues: dict[str, QueueDeclaration] = {}
         self.events: dict[int, InFlightEvent] = {}  # by place on the scoreboard, oldest first
         self.load: dict[str, int] = {}  # the number of these events in each queue
+        self.slots: dict[str, int] = {}  # how many of them may run at a time, for the queues that have any
         self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
         self.alone = alone
-        self.shared = False  # it has started the workers of several queues, so none has the main thread
+        self.shared = False  # its workers share several threads, so none has the main thread
         self.serves = serves
         self.ready = False
         self.stopping = False
-        self.done = 0  # events consumed so far
+        self.done: Counter[str] = Counter()  # the events that it has run, by queue
         self.memory = 0  # peak usage, in bytes
         self._latest_place = 0
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
-        fds = (inherited.fileno(), self._scoreboard.fd)
+        self.pid = 0  # unknown until a forked executor has sent it
+        self.status: int | None = None  # the exit status
+        self.process: subprocess.Popen[bytes] | None = None  # None if it is forked
+        self._killed = False
+        loop.add_reader(self._sock, self.read)
+
+    def spawn(self, start: Start) -> None:
+        """Starts a new process, which imports the application."""
+        fds = (self._inherited.fileno(), self._scoreboard.fd)
         command = python("-m", "postroom.executor", *map(str, fds))
         # The executor leads a process group, so that it can be killed with its children. On a terminal it stays in
         # the foreground, so that a debugger can read the keyboard.
-        group = None if start.foreground else 0
-        self.process = subprocess.Popen(command, pass_fds=fds, process_group=group)
-        inherited.close()
+        self.process = subprocess.Popen(command, pass_fds=fds, process_group=None if start.foreground else 0)
+        self._inherited.close()
         self.pid = self.process.pid
-        loop.add_reader(self._sock, self._readable)
         self.send(start)
+
+    def fork(self, parent: "ExecutorProcess", is_template: bool) -> bool:
+        """Asks ``parent`` for a copy of itself. Returns False if it cannot be asked."""
+        try:
+            socket.send_fds(parent._sock, [frame(Fork(is_template))], (self._inherited.fileno(), self._scoreboard.fd))
+        except OSError:
+            return False
+        self._inherited.close()
+        return True
 
     @property
     def able(self) -> bool:
         """Whether the executor accepts events."""
         return self.ready and not self.stopping
 
-    def serve(self, queues: list[QueueDeclaration]) -> None:
-        """Tells the executor which queues to serve. It replies with ``Ready`` or ``Unable``."""
-        self.queues = queues
-        self.shared = self.shared or len(queues) > 1
+    def serve(self, queues: list[QueueDeclaration], threads: int | None) -> None:
+        """Tells the executor which queues to serve, on at most how many threads. It replies with ``Ready`` or
+        ``Unable``."""
+        self.queues = {queue.name: queue for queue in queues}
+        self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
         self.load = {queue.name: 0 for queue in queues}
-        self.send(Serve([queue.name for queue in queues]))
+        self.send(Serve(list(self.queues), threads))
 
     # Its events
 
-    def run(self, queue: str, events: list[InFlightEvent]) -> None:
-        """Sends the executor events of one queue. For a batch worker they form one batch."""
+    def allowance(self, queue: QueueDeclaration) -> int:
+        """Returns how many more events of the queue the executor may get, given ``recycle_events`` and the size of
+        the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
+        places = PLACES - 1 - len(self.events)
+        if queue.kind == WorkerKind.BATCH and places < queue.batch_size:
+            return 0
+        if queue.recycle_events is None:
+            return places
+        return min(places, queue.recycle_events - self.done[queue.name] - self.load[queue.name])
+
+    def run(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> None:
+        """Sends the executor events of one queue, which then runs ``slots`` of its events at a time. For a batch
+        worker they form one batch."""
         items = []
         place, taken = self._latest_place, self.events
         for event in events:
@@ -142,7 +178,8 @@ class ExecutorProcess:
         self._latest_place = place
         self._scoreboard.mark_all([item.place for item in items], SENT)
         self.load[queue] += len(items)
-        self.send(Work(queue, items))
+        self.slots[queue] = min(slots, self.load[queue])
+        self.send(Work(queue, items, self.slots[queue]))
 
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
         """Removes and returns the events at these places on the scoreboard."""
@@ -152,6 +189,7 @@ class ExecutorProcess:
             self._scoreboard.recalled[place] = False
         for event in taken:
             self.load[event.delivery.queue] -= 1
+        self.slots = {queue: min(slots, self.load[queue]) for queue, slots in self.slots.items() if self.load[queue]}
         return taken
 
     def take_finished(self) -> list[InFlightEvent]:
@@ -161,6 +199,11 @@ class ExecutorProcess:
     def has_not_started(self, event: InFlightEvent) -> bool:
         """Returns whether this executor holds the event and has not started it."""
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
+
+    def has_unstarted_counted(self) -> bool:
+        """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
+        unstarted = (event for place, event in self.events.items() if self._scoreboard.states[place] == SENT)
+        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted)
 
     def hold_back(self, event: InFlightEvent) -> bool:
         """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
@@ -174,21 +217,27 @@ class ExecutorProcess:
     def busy(self) -> list[Busy]:
         now = time.monotonic()
         busy = []
-        slot = 0
-        for queue in self.queues:
-            for _ in range(queue.concurrency):
-                place, since = self._scoreboard.occupant(slot)
-                event = self.events.get(place)
-                if event is not None:
-                    limit = self._scoreboard.limit(slot, since, queue.timeout)
-                    busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit))
-                slot += 1
+        for slot in range(self._scoreboard.slots):
+            place, since = self._scoreboard.occupant(slot)
+            event = self.events.get(place)
+            if event is not None:
+                queue = self.queues[event.delivery.queue]
+                usual, margin = self._time_limits(queue, event)
+                limit = self._scoreboard.limit(slot, since, usual)
+                busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit, margin))
         return busy
+
+    def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
+        """Returns the event's ``Busy.limit`` and ``Busy.margin``. A batch has those of its most generous event."""
+        batches = self.running() if queue.kind == WorkerKind.BATCH else ()
+        events = next((batch for batch in batches if event in batch), [event])
+        limits = {h.time_limits(each.delivery.message.headers, queue.timeout) for each in events}
+        return max(limits, key=lambda its: [math.inf if seconds is None else seconds for seconds in its])
 
     def interrupt(self, busy: Busy) -> None:
         """Raises EventCancelled in the slot's worker if its event was cancelled, and TimeLimitReached otherwise."""
-        if busy.event.cancelled is not None:
-            self._scoreboard.end(busy.slot, busy.since)
+        reason = busy.limit if busy.event.cancelled is None else None
+        self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
         self.signal(SOFT_LIMIT)
 
     def noted(self, stacks: dict[int, str]) -> None:
@@ -206,10 +255,9 @@ class ExecutorProcess:
         """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
         batches: dict[str, list[InFlightEvent]] = {}
         alone = []
-        kinds = {queue.name: queue.kind for queue in self.queues}
         for place, event in self.events.items():
             if self._scoreboard.states[place] == RUNNING:
-                if kinds[event.delivery.queue] == WorkerKind.BATCH:
+                if self.queues[event.delivery.queue].kind == WorkerKind.BATCH:
                     batches.setdefault(event.delivery.queue, []).append(event)
                 else:
                     alone.append([event])
@@ -260,7 +308,7 @@ class ExecutorProcess:
         if not self._unsent:
             self._loop.remove_writer(self._sock)
 
-    def _readable(self) -> bool:
+    def read(self) -> bool:
         """Reads and dispatches the executor's messages. Returns False if there was nothing to read."""
         try:
             data = self._sock.recv(READ_AT_ONCE)
@@ -270,9 +318,16 @@ class ExecutorProcess:
             data = b""
         if not data:
             self._loop.remove_reader(self._sock)
+            if not self.pid:  # the fork has failed, so there is no process to reap
+                self.ended(1)
             return False
         for message in self._frames.feed(data):
-            self._on_message(self, message)
+            if not isinstance(message, Forked):
+                self._on_message(self, message)
+                continue
+            self.pid = message.pid
+            if self._killed:
+                self.kill()
         return True
 
     # Its end
@@ -286,7 +341,7 @@ class ExecutorProcess:
         self.send(Stop())
 
         def look() -> None:
-            if self.process.returncode is not None:
+            if self.status is not None:
                 return
             if self.events:
                 self._loop.call_later(self._grace, look)
@@ -297,112 +352,33 @@ class ExecutorProcess:
 
     def kill(self) -> None:
         """Kills the executor, and its whole process group if it leads one."""
+        self._killed = True
+        if not self.pid or self.status is not None:
+            return
         with contextlib.suppress(ProcessLookupError):
             leads = os.getpgid(self.pid) == self.pid
             (os.killpg if leads else os.kill)(self.pid, signal.SIGKILL)
 
     def signal(self, number: int) -> None:
+        assert self.pid, "process 0 would be the consumer's own group"
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
     def ended(self, status: int) -> None:
         """Handles the exit of the process: reads its last messages, closes the socket and calls ``on_death``."""
-        self.process.returncode = status
+        self.status = status
+        self._forget(self)
+        if self.process is not None:
+            self.process.returncode = status
         # Kill what it started and left behind. On macOS, a group without a process is a PermissionError.
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signal.SIGKILL)
-        while self._readable():
+            if self.pid:
+                os.killpg(self.pid, signal.SIGKILL)
+        while self.pid and self.read():
             pass
         self._loop.remove_reader(self._sock)
         self._loop.remove_writer(self._sock)
         self._sock.close()
+        self._inherited.close()
         self._on_death(self, status)
         self._scoreboard.close()
-
-
-class Updated(DeclarationError):
-    """No executor can start, because Postroom itself was updated while this consumer ran."""
-
-
-class Executors:
-    """Starts and reaps all executors of this consumer. ``on_update`` is called if Postroom itself was updated after
-    the first executor started, so that no further one can start."""
-
-    def __init__(
-        self, start: Start, grace: float, loop: asyncio.AbstractEventLoop, on_update: Callable[[], None]
-    ) -> None:
-        self._start = start
-        self.grace = grace
-        self._loop = loop
-        self._by_pid: dict[int, ExecutorProcess] = {}
-        self.on_update = on_update
-        self._any_started = False
-        loop.add_signal_handler(signal.SIGCHLD, self._reap)
-
-    def start(self, serves: bool = True, alone: bool = False) -> ExecutorProcess:
-        executor = ExecutorProcess(self._start, self.grace, self._loop, serves, alone)
-        self._by_pid[executor.pid] = executor
-        return executor
-
-    async def first(self, serves: bool = True) -> tuple[ExecutorProcess, Declared]:
-        """Starts an executor, waits until it has imported the application, and returns it with the declarations.
-        Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
-        error."""
-        executor, answer = self.start(serves), None
-        try:
-            answer = await executor.answer()
-        finally:
-            if not isinstance(answer, Declared):
-                executor.kill()
-        if isinstance(answer, Declared):
-            self._any_started = True
-            return executor, answer
-        if not isinstance(answer, StartFailed):
-            raise ChildProcessError(f"the executor {how_it_ended(answer)} while it started")
-        if answer.outdated:
-            if self._any_started:
-                self.on_update()
-            raise Updated(answer.reason)
-        raise DeclarationError(answer.reason)
-
-    @property
-    def all(self) -> list[ExecutorProcess]:
-        """The live executors, except the one that runs hooks."""
-        return [executor for executor in self._by_pid.values() if executor.serves]
-
-    def recall(self, event: InFlightEvent, how: Cancelling) -> bool:
-        """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
-        because it has not started, or because ``how`` allows stopping a running event."""
-        for executor in self.all:
-            if executor.hold_back(event):
-                if not executor.alone:
-                    executor.send(Recall(event.delivery.queue))
-                return True
-        return how is not Cancelling.UNSTARTED
-
-    def has_not_started(self, event: InFlightEvent) -> bool:
-        """Returns whether an executor holds the event and has not started it."""
-        return any(executor.has_not_started(event) for executor in self.all)
-
-    def load(self, queue: str) -> int:
-        """Returns how many events of the queue the executors hold."""
-        return sum(executor.load.get(queue, 0) for executor in self._by_pid.values())
-
-    def close(self) -> None:
-        """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
-        for executor in self._by_pid.values():
-            executor.kill()
-        self._loop.remove_signal_handler(signal.SIGCHLD)
-
-    def _reap(self) -> None:
-        # Reap any child: as the first process of a container, the consumer inherits orphans.
-        while True:
-            try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
-            except ChildProcessError:
-                return
-            if pid == 0:
-                return
-            executor = self._by_pid.pop(pid, None)
-            if executor is not None:
-                executor.ended(os.waitstatus_to_exitcode(status))

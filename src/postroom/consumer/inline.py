@@ -67,7 +67,7 @@ class InlineConsumer:
         self._loop = loop
         self._wait = wait
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
-        self._slot = Slot(self._scoreboard, 0, None)
+        self._slot = Slot(self._scoreboard)
         self._messages: list[Done | Failed] = []  # what an executor would send
         self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
         self.outcomes: list[InlineOutcome] = []
@@ -104,7 +104,7 @@ class InlineConsumer:
         for queue in self.deliveries.queues.values():
             if queue.prefetch is None:
                 queue.attach(self._changed.set)
-                self.deliveries.subscribe(queue, 1)
+                self.deliveries.subscribe(queue, 1, queue.declaration.concurrency or 1)
 
     async def _next(self) -> Job | None:
         """Settles finished events, then returns the next job for the workers' thread, or None at shutdown."""

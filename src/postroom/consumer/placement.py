@@ -4,7 +4,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
 
 from postroom.errors import DeclarationError, PostroomError
 from postroom.executor.protocol import Declared, QueueDeclaration
@@ -13,35 +12,41 @@ from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
 
 from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
-from .executor_process import ExecutorProcess, Executors, Updated
+from .executor_process import ExecutorProcess
+from .executors import Executors, Template, Updated
+from .pool_size import PoolSize
 
 log = logging.getLogger("postroom")
 
 
 class Placement:
-    """Puts small queues into one shared pool, unless their worker needs the main thread, and each other queue into
-    its own. ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
+    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, only small queues share a
+    pool. Each other queue gets its own, as does one whose worker needs the main thread.
+
+    ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
 
     def __init__(
         self,
         executors: Executors,
         deliveries: Deliveries,
+        size: PoolSize | None,
         choose: Callable[[Declared], list[QueueDeclaration]],
         served: Callable[[list[QueueDeclaration]], None],
     ) -> None:
         self._serving: list[ExecutorPool] = []
         self._executors = executors
         self._deliveries = deliveries
-        self._make = partial(ExecutorPool, executors=executors, deliveries=deliveries)
+        self._size = size
         self._choose = choose
         self._served = served
         self._reloading: asyncio.Task[None] | None = None
         self._need_main_thread: set[str] = set()
 
-    def start(self, first: ExecutorProcess, queues: list[QueueDeclaration]) -> None:
+    def start(self, first: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
         """Serves these queues. ``first`` is an executor that has already imported the application."""
-        self._take_over(self._form(queues, first))
+        template = Template()
+        self._take_over(self._form(queues, first, declared, template), template)
 
     def stop(self) -> None:
         """Stops taking events and starting executors, and cancels a reload in progress."""
@@ -49,13 +54,16 @@ class Placement:
             self._reloading.cancel()
         for pool in self._serving:
             pool.stop()
+        self._executors.template.discard()
 
-    def _form(self, queues: list[QueueDeclaration], first: ExecutorProcess) -> list[ExecutorPool]:
+    def _form(
+        self, queues: list[QueueDeclaration], first: ExecutorProcess, declared: Declared, template: Template
+    ) -> list[ExecutorPool]:
         """Creates and starts the pools for these queues. The first pool adopts the executor ``first``."""
         pools: list[ExecutorPool] = []
 
-        def add(group: list[QueueDeclaration]) -> ExecutorPool:
-            apart = self._make(group, 1, split)
+        def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
+            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries)
             pools.append(apart)
             if pools is self._serving:
                 apart.serve()
@@ -68,27 +76,43 @@ class Placement:
             for queue in misplaced:
                 log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
                 self._need_main_thread.add(queue.name)
-                add([queue]).start()
+                add([queue], PoolSize(queue.processes or 1)).start()
             if others := [queue for queue in unable if queue not in misplaced]:
-                apart = add(others)
+                apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
                 apart.cannot_start({queue.name: reasons[queue.name] for queue in others})
                 apart.start()
 
-        small = [queue for queue in queues if _is_small(queue) and queue.name not in self._need_main_thread]
-        if small:
-            pools.append(self._make(small, 1, split))
-        pools += [self._make([queue], queue.processes, split) for queue in queues if queue not in small]
+        groups = self._groups(queues)
+        for group, size in groups:
+            add(group, size)
+        # A single executor is not worth the memory of a template, until it has to be replaced.
+        recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
+        if recycles or sum(size.processes for _, size in groups) > 1:
+            self._executors.keep_copy(first, declared, template)
         pools[0].start(first)
         for pool in pools[1:]:
             pool.start()
         return pools
 
-    def _take_over(self, fresh: list[ExecutorPool]) -> None:
+    def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
+        """Returns the queues and the size of each pool."""
+        size, shared, groups = self._size, [], []
+        for queue in queues:
+            fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
+            if fits and queue.name not in self._need_main_thread:
+                shared.append(queue)
+            else:
+                groups.append(([queue], PoolSize(queue.processes or 1)))
+        return [(shared, PoolSize(1) if size is None else size.fitted(shared)), *groups] if shared else groups
+
+    def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
         """Switches to the ``fresh`` pools. The old executors finish their running events and exit."""
         old, self._serving = self._serving, fresh
         for pool in old:
             for executor in pool.stop():
                 executor.end()
+        self._executors.template.discard()
+        self._executors.template = template
         declarations = [declaration for pool in fresh for declaration in pool.declarations]
         self._deliveries.serve(declarations)
         for pool in fresh:
@@ -107,10 +131,11 @@ class Placement:
     async def _reload(self) -> None:
         began = time.monotonic()
         fresh: list[ExecutorPool] = []
+        template = Template()
         try:
             first, declared = await self._executors.first()
             try:
-                fresh = self._form(self._choose(declared), first)
+                fresh = self._form(self._choose(declared), first, declared, template)
             except PostroomError:
                 first.kill()
                 raise
@@ -119,12 +144,13 @@ class Placement:
             for pool in fresh:
                 for executor in pool.stop():
                     executor.kill()
+            template.discard()
             if isinstance(error, asyncio.CancelledError):
                 raise
             if not isinstance(error, Updated):
                 log.error("the new code cannot start, and the old code goes on until the next reload:\n%s", error)
             return
-        self._take_over(fresh)
+        self._take_over(fresh, template)
         names = ", ".join(sorted(name for pool in fresh for name in pool.names))
         log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)
 
@@ -145,6 +171,5 @@ def _is_small(queue: QueueDeclaration) -> bool:
     """Returns whether the queue may share an executor: it needs only one thread, and its events are short, so little
     is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
-    return (
-        short and queue.processes == queue.concurrency == 1 and queue.kind != WorkerKind.ASYNC and not queue.dedicated
-    )
+    single = (queue.processes or 1) == (queue.concurrency or 1) == 1
+    return short and single and queue.kind != WorkerKind.ASYNC and not queue.dedicated

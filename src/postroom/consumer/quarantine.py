@@ -23,7 +23,8 @@ from typing import Final, Protocol
 from postroom.policy.blame import blame
 
 from .deliveries import Deliveries
-from .executor_process import ExecutorProcess, Executors
+from .executor_process import ExecutorProcess
+from .executors import Executors
 from .in_flight import InFlightEvent, InFlightState
 from .queue_state import QueueState
 from .timers import Timers
@@ -41,7 +42,7 @@ class Pool(Protocol):
     @property
     def served(self) -> list[QueueState]: ...
     def start_one(self, alone: bool) -> ExecutorProcess: ...
-    def run(self, executor: ExecutorProcess, queue: str, events: list[InFlightEvent]) -> None: ...
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
     def running(self, queue: QueueState) -> list[InFlightEvent]: ...
 
 
@@ -133,7 +134,7 @@ class Quarantine:
             queue.forget_suspect(events[0])
             if queue.throttling is not None:
                 queue.throttling.started(events[0])
-            self._pool.run(executor, queue.name, events)
+            self._pool.run(executor, queue, events)
         else:
             self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
 

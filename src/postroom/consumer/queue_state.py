@@ -42,6 +42,7 @@ class QueueState:
         self.alone: deque[list[InFlightEvent]] = deque()  # groups of suspects; each group runs in isolation
         self.awaits_suspect = False  # a suspect is about to be added to ``alone``
         self.executors = 0  # 0 while none can start
+        self.slots = 1  # how many of its events, or batches, can run at a time
         self.feed: Callable[[], None] = lambda: None
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
         self.cannot_start = ""  # why no executor can start, as last logged
@@ -233,9 +234,9 @@ class QueueState:
         self.mean = prefetch.smooth(self.mean, seconds, events)
         self.tally.add(time.monotonic(), seconds, events)
 
-    def room(self, load: int) -> int:
-        """Returns how many more events to send to an executor that already holds ``load`` events of this queue."""
-        slots = self.declaration.concurrency
+    def room(self, load: int, slots: int) -> int:
+        """Returns how many more events to send to an executor that holds ``load`` events of this queue, and runs
+        ``slots`` of them at a time."""
         if self.is_batch:
             size = self.declaration.batch_size
             # A second batch is sent ahead only if batches are so short that waiting for the next one would matter.
@@ -259,23 +260,23 @@ class QueueState:
     @property
     def urgent_beyond(self) -> int:
         """How many urgent events to fetch beyond the prefetch: one for each slot, if other events wait locally."""
-        slots = self.executors * (self.declaration.batch_size if self.is_batch else self.declaration.concurrency)
+        slots = self.slots * (self.declaration.batch_size if self.is_batch else 1)
         return slots if (self.prefetch or 0) > slots else 0
 
     def wanted(self) -> int:
         """Returns the prefetch to request from the broker."""
-        declared, executors = self.declaration, self.executors
+        declared, slots = self.declaration, self.slots
         # An ordered event that awaits a retry is unacknowledged, and must not keep other keys from being delivered.
         retrying = 0 if self.order is None else min(len(self.order.retrying), MAX_RETRYING)
         if declared.prefetch is not None:
             wanted = declared.prefetch + retrying
         elif self.throttling is not None:
-            wanted = self.throttling.prefetch(declared.concurrency * executors)
+            wanted = self.throttling.prefetch(slots)
         elif self.is_batch:
-            wanted = min(20_000, declared.batch_size * (executors + 1))
+            wanted = min(20_000, declared.batch_size * (slots + 1))
         elif self.order is not None:
             # A consumer that holds an event holds its key. So hold few, and leave keys for others.
-            wanted = declared.concurrency * executors + prefetch.ahead(self.mean) + retrying
+            wanted = slots + prefetch.ahead(self.mean) + retrying
         else:
-            wanted = prefetch.held(self.mean, declared.concurrency * executors)
+            wanted = prefetch.held(self.mean, slots)
         return min(wanted, MAX_PREFETCH_WITH_SUSPECTS) if self.has_suspects else wanted

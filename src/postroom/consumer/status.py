@@ -12,7 +12,8 @@ from postroom.executor.protocol import GetStacks
 from postroom.policy.checks import long_after
 from postroom.policy.report import MAX_RUNNING, Running, WorkerReport
 
-from .executor_process import Busy, Executors
+from .executor_process import Busy
+from .executors import Executors
 from .queue_state import QueueState
 from .watchdog import Watchdog
 
@@ -96,11 +97,10 @@ class Status:
         return queue.throttling is None or queue.throttling.put_off == 0
 
     def _report(self, queue: QueueState, now: float, running: list[Running]) -> WorkerReport:
-        tally, declared = queue.tally, queue.declaration
+        tally, slots = queue.tally, queue.slots
         running = sorted(running, key=lambda its: -its.seconds)[:MAX_RUNNING]
         running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
         limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
-        slots = declared.concurrency * declared.processes
         if limited is not None and limited.at_once and limited.most is None:
             slots = min(slots, limited.at_once)
         return WorkerReport(

@@ -1,7 +1,7 @@
 """Enforces time limits.
 
 At half of its limit, an event's stacks are logged. At the limit, or when the event is cancelled, an exception is
-raised in the worker. After the grace period the executor is killed. If the connection is lost, the executor of an
+raised in the worker. At the hard limit the executor is killed. If the connection is lost, the executor of an
 ordered or limited event is killed before another consumer can get the event's key.
 """
 
@@ -21,25 +21,27 @@ from .log import Log, name
 _log = logging.getLogger("postroom")
 
 
-def compare_with_broker(queues: Iterable[QueueDeclaration], grace: float, limit: InHandLimit | None) -> None:
+def compare_with_broker(queues: Iterable[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
     """Warns about queues whose events may run for longer than the broker allows."""
     for queue in queues:
         if limit is None:
             return
         if queue.timeout is None:
             _log.warning("%s has no time limit, but %s", queue.name, limit.advice)
-        elif queue.timeout + grace > limit.seconds:
-            _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + grace, limit.advice)
+        elif queue.timeout + kill_after > limit.seconds:
+            _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
 
 
+MIN_MARGIN: Final = 0.4  # seconds in which a worker can react to its soft limit, however close the hard one is
 MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
 
 
 class TimeLimits:
-    """Enforces the time limits in a pool. ``grace`` is the seconds from the soft limit to the hard one."""
+    """Enforces the time limits in a pool. ``kill_after`` is the seconds from the soft limit to the hard one, unless
+    an event has its own."""
 
-    def __init__(self, grace: float, log: Log) -> None:
-        self._grace = grace
+    def __init__(self, kill_after: float, log: Log) -> None:
+        self._kill_after = kill_after
         self._log = log
         self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
         # By pid, for executors that run nothing: the oldest event, and for how many checks it has not started.
@@ -64,9 +66,9 @@ class TimeLimits:
                 self._warned.add(busy.event)
                 self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)
                 executor.signal(STACKS)
-            if busy.late >= 0:
+            if max(busy.past_limit, busy.past_cancel) >= 0:
                 executor.interrupt(busy)
-            if busy.late >= self._grace:
+            if self._past_hard_limit(busy) >= 0:
                 over.append(busy)
             else:
                 neighbours = True
@@ -77,6 +79,11 @@ class TimeLimits:
         confirmed = [busy for busy in over if busy.event in before]
         if confirmed:
             self._end(executor, confirmed, neighbours)
+
+    def _past_hard_limit(self, busy: Busy) -> float:
+        """Returns the seconds since the event reached its hard limit. They are negative if it has not."""
+        margin = self._kill_after if busy.margin is None else max(busy.margin, MIN_MARGIN)
+        return max(busy.past_limit - margin, busy.past_cancel - self._kill_after)
 
     def _stop_disconnected(self, executor: ExecutorProcess) -> bool:
         """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
@@ -107,11 +114,13 @@ class TimeLimits:
         return looks >= MAX_IDLE_CHECKS and oldest is before and not busy
 
     def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
-        """Kills the executor. If it also runs events that are within their limits, these get the grace first."""
+        """Kills the executor. If it also runs events that are within their limits, these first get ``kill_after``
+        seconds to finish, unless the publisher has set the hard limit."""
         executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
         was_stopping = executor.stopping
         executor.end()
-        if not neighbours or max(busy.late for busy in over) >= 2 * self._grace:
+        strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
+        if strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
             executor.kill()
         elif not was_stopping:
             _log.warning("executor %d is over its hard limit; it ends when its other events are done", executor.pid)

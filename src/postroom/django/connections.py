@@ -28,6 +28,9 @@ class FreshConnections(ConsumeMiddleware):
     def __init__(self) -> None:
         super().__init__(with_fresh_connections)
 
+    def before_fork(self) -> None:
+        connections.close_all()
+
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
 

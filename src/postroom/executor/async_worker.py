@@ -12,12 +12,27 @@ from postroom.runtime.extensions import entered
 from postroom.wire import headers as h
 from postroom.wire.event import event_of
 
-from .protocol import SENT, Item
+from .protocol import SENT, Item, Scoreboard
 from .report import Report
 from .slot import Slot
 from .stack import of_task
 
 _NOTHING_AROUND = contextlib.nullcontext()
+
+
+class Slots:
+    """The slots that the async workers of an executor share. Only the loop's thread takes and returns them."""
+
+    def __init__(self, scoreboard: Scoreboard, *slots: Slot) -> None:
+        self._scoreboard = scoreboard
+        self.all = list(slots)
+        self.free = list(slots)
+
+    def take(self) -> Slot:
+        if self.free:
+            return self.free.pop()
+        self.all.append(Slot(self._scoreboard))
+        return self.all[-1]
 
 
 class WorkerTasks:
@@ -27,17 +42,19 @@ class WorkerTasks:
     whose task was cancelled before it started is queued again.
     """
 
-    def __init__(self, report: Report, slots: list[Slot], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, report: Report, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
         self._runner = report.runner
         self._report = report
-        self._slots = len(slots)
-        self._free = list(slots)
+        self._slots = slots
+        self._most = 0  # how many events may run at a time
         self._waiting: deque[Item] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
         self._end: Future[None] | None = None
 
-    def put(self, items: list[Item]) -> None:
+    def put(self, items: list[Item], slots: int) -> None:
+        """Queues events to be consumed, ``slots`` at a time."""
+        self._most = slots
         self._waiting.extend(items)
         self._loop.call_soon_threadsafe(self._begin)
 
@@ -58,19 +75,22 @@ class WorkerTasks:
         return self._end
 
     def _begin(self) -> None:
-        while self._free and (item := self._next()) is not None:
-            slot = self._free.pop()
+        while len(self._tasks) < self._most and (item := self._next()) is not None:
+            if len(self._tasks) >= self._most:  # ``put`` has lowered the number just now
+                self._waiting.appendleft(item)
+                break
+            slot = self._slots.take()
             task = self._loop.create_task(self._consume(item, slot), context=self._runner.context.copy())
             self._tasks.add(task)  # the loop itself holds it weakly
             task.add_done_callback(partial(self._ended, item, slot))
-        if self._end is not None and not self._end.done() and len(self._free) == self._slots:
+        if self._end is not None and not self._end.done() and not self._tasks:
             self._end.set_result(None)
 
     def _ended(self, item: Item, slot: Slot, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if self._report.scoreboard.states[item.place] == SENT:
             self._waiting.appendleft(item)
-        self._free.append(slot)
+        self._slots.free.append(slot)
         self._begin()
 
     async def _consume(self, item: Item, slot: Slot) -> None:
@@ -118,7 +138,8 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
 class LoopThread:
     """The event loop of all async workers of an executor. ``loop`` runs until ``finish``."""
 
-    def __init__(self) -> None:
+    def __init__(self, scoreboard: Scoreboard) -> None:
+        self.slots = Slots(scoreboard)
         self.loop = asyncio.new_event_loop()
         self._over = False
         self._thread = threading.Thread(target=self._run, name="postroom-async", daemon=True)
@@ -144,8 +165,8 @@ def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
     """Consumes events of an async worker, one after the other, on the calling thread and an event loop of its own."""
     with asyncio.Runner() as own:
         loop = own.get_loop()
-        tasks = WorkerTasks(report, [slot], loop)
-        tasks.put(items)
+        tasks = WorkerTasks(report, Slots(report.scoreboard, slot), loop)
+        tasks.put(items, 1)
         end = tasks.end()
         end.add_done_callback(lambda _: loop.stop())
         while not end.done():  # a worker may stop the loop too

@@ -17,16 +17,22 @@ T = TypeVar("T")
 
 
 class OwnThread:
-    """A thread that calls functions in order, with a copy of its creator's context variables."""
+    """A thread that calls functions in order, with a copy of its creator's context variables. Without a ``name``, no
+    thread is started, and an existing one calls ``run``."""
 
-    def __init__(self, name: str) -> None:
-        self._work: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        run = copy_context().run
-        threading.Thread(target=run, args=(exit_on_error, self._run), name=name, daemon=True).start()
+    def __init__(self, name: str | None) -> None:
+        self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        if name is not None:
+            run = copy_context().run
+            threading.Thread(target=run, args=(exit_on_error, self.run), name=name, daemon=True).start()
 
-    def _run(self) -> None:
-        while True:
-            self._work.get()()
+    def run(self) -> None:
+        while (work := self._work.get()) is not None:
+            work()
+
+    def end(self) -> None:
+        """Lets ``run`` return after the functions that are waiting."""
+        self._work.put(None)
 
     def begin(self, work: Callable[[], object]) -> None:
         """Calls ``work`` on the thread, without waiting. If it raises, the process exits."""

@@ -32,7 +32,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 6
+PROTOCOL = 7
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -40,7 +40,7 @@ and ``StartFailed``."""
 
 class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
-    consumer that sends no ``protocol`` has version 1."""
+    consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``."""
 
     app: str
     flags: dict[str, str]
@@ -48,6 +48,7 @@ class Start(Struct, tag=1, array_like=True):
     foreground: bool
     log: LogStyle = LogStyle()
     protocol: int = 1
+    forks: bool = False
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -72,7 +73,8 @@ class Declared(Struct, tag=2, array_like=True):
     """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
 
     An extension wants to know of a new dead letter if its queue is in ``on_buried``, if it has one of
-    ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor."""
+    ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor. ``fork_obstacle`` says why the
+    process cannot be forked safely."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -83,6 +85,7 @@ class Declared(Struct, tag=2, array_like=True):
     alerts: str | None = None
     project: list[str] = []
     on_buried_headers: list[str] = []
+    fork_obstacle: str = ""
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -104,10 +107,23 @@ class Unable(Struct, tag=13, array_like=True):
 
 
 class Serve(Struct, tag=4, array_like=True):
-    """Down: the queues that this executor serves. Each has ``concurrency`` slots on the scoreboard, in the order of
-    this list."""
+    """Down: the queues that this executor serves, and the most threads that their synchronous workers share."""
 
     queues: list[str]
+    threads: int | None
+
+
+class Fork(Struct, tag=19, array_like=True):
+    """Down, between Declared and Serve: make a copy of this process. The message carries the descriptors of the
+    copy's socket and scoreboard. A copy that is no ``template`` goes on by sending Declared."""
+
+    template: bool
+
+
+class Forked(Struct, tag=20, array_like=True):
+    """Up, as the first message of a copy."""
+
+    pid: int
 
 
 class Ready(Struct, tag=5, array_like=True):
@@ -136,10 +152,12 @@ class HooksDone(Struct, tag=15, array_like=True):
 
 
 class Work(Struct, tag=6, array_like=True):
-    """Down: events of one queue. For a batch worker they are one batch."""
+    """Down: events of one queue, and how many of its events may run at a time from now on. For a batch worker they
+    are one batch."""
 
     queue: str
     items: list[Item]
+    slots: int
 
 
 class Done(Struct, tag=7, array_like=True):
@@ -198,8 +216,8 @@ class Progressed(Struct, tag=18, array_like=True):
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
-Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks
-Up = Declared | StartFailed | Unable | Ready | Done | Failed | GaveBack | HooksDone | Stacks | Progressed
+Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork
+Up = Declared | StartFailed | Unable | Ready | Done | Failed | GaveBack | HooksDone | Stacks | Progressed | Forked
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -256,8 +274,11 @@ def sender(sock: socket.socket) -> Callable[[Up], None]:
 PLACES = 1 << 15
 """How many events have a place on the scoreboard. Place 0 stands for no event."""
 
-SLOTS = 1 << 14
-"""More than an executor can use: one queue has 1,000 at most, and queues that share an executor have one each."""
+SLOTS = 1 << 16
+"""More than an executor can use: it adds a slot only for a thread, or for an async event that finds none free."""
+
+CANCELLED = -1.0
+"""On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
 
 SENT, RUNNING, FINISHED = 0, 1, 2
 """An event's states: sent to the executor, and not started; being consumed; consumed."""
@@ -274,18 +295,19 @@ class Scoreboard:
     state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
     unstarted never starts.
 
-    A slot has five numbers of 8 bytes: the place of its event (the first
-    of a batch), the event's start time, a copy of that time which the consumer writes to cancel the event, and a time
-    limit that replaces the queue's, with the start time for which it holds.
+    A slot has six numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
+    time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
+    the last two is followed by the start time for which it holds. The number of slots comes after the last one.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = 40 * slots
+        states = 48 * slots + 8
         size = states + 2 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
         self._memory = mmap.mmap(fd, size)
+        self._lock = threading.Lock()
         with memoryview(self._memory) as memory:
             self.states = memory[states : states + PLACES]
             self.recalled = memory[states + PLACES :]
@@ -298,6 +320,17 @@ class Scoreboard:
         self._memory.close()
         os.close(self.fd)
 
+    @property
+    def slots(self) -> int:
+        """How many slots the executor has added."""
+        return self._places[-1]
+
+    def add_slot(self) -> int:
+        """Returns the number of a new slot."""
+        with self._lock:
+            self._places[-1] += 1
+            return self._places[-1] - 1
+
     def mark_all(self, places: Iterable[int], state: int) -> None:
         states = self.states
         for place in places:
@@ -308,36 +341,37 @@ class Scoreboard:
         self.states[place] = RUNNING
         now = time.monotonic()
         # In this order: the consumer may read in between, and must never find an event with a time before it.
-        self._times[5 * slot + 1] = now
-        self._places[5 * slot] = place
+        self._times[6 * slot + 1] = now
+        self._places[6 * slot] = place
         return now
 
     def restart(self, slot: int, limit: float | None) -> None:
-        """Starts the time of the slot's event again. ``limit`` replaces the time limit of its queue."""
+        """Starts the time of the slot's event again. ``limit`` replaces its usual time limit."""
         now = time.monotonic()
         if limit is not None:
-            self._times[5 * slot + 3], self._times[5 * slot + 4] = limit, now
-        self._times[5 * slot + 1] = now
+            self._times[6 * slot + 2], self._times[6 * slot + 3] = limit, now
+        self._times[6 * slot + 1] = now
 
     def limit(self, slot: int, since: float, usual: float | None) -> float | None:
         """Returns the time limit of the event that started in this slot at the time ``since``."""
-        return self._times[5 * slot + 3] if self._times[5 * slot + 4] == since else usual
+        return self._times[6 * slot + 2] if self._times[6 * slot + 3] == since else usual
 
     def vacate(self, slot: int) -> None:
         """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
-        self._places[5 * slot] = 0
+        self._places[6 * slot] = 0
 
     def occupant(self, slot: int) -> tuple[int, float]:
         """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
-        return self._places[5 * slot], self._times[5 * slot + 1]
+        return self._places[6 * slot], self._times[6 * slot + 1]
 
-    def end(self, slot: int, since: float) -> None:
-        """Requests the cancellation of the event that started in this slot at the time ``since``."""
-        self._times[5 * slot + 2] = since
+    def interrupt(self, slot: int, since: float, reason: float) -> None:
+        """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
+        time limit that it has exceeded, or ``CANCELLED``."""
+        self._times[6 * slot + 4], self._times[6 * slot + 5] = reason, since
 
-    def is_to_end(self, slot: int, since: float) -> bool:
-        """Returns whether the event that started in this slot at the time ``since`` is to be cancelled."""
-        return self._times[5 * slot + 2] == since
+    def interruption(self, slot: int, since: float) -> float | None:
+        """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
+        return self._times[6 * slot + 4] if self._times[6 * slot + 5] == since else None
 
 
 def new_scoreboard_file() -> int:

@@ -8,7 +8,7 @@ from postroom.queues.signals import EventCancelled, TimeLimitReached
 
 from . import stack
 from .failure import Recalled
-from .protocol import Scoreboard
+from .protocol import CANCELLED, Scoreboard
 
 
 class Slot:
@@ -20,10 +20,9 @@ class Slot:
     latest event was armed, in monotonic seconds. Any thread may call ``stack`` for the worker's stack trace.
     """
 
-    def __init__(self, scoreboard: Scoreboard, slot: int, timeout: float | None) -> None:
+    def __init__(self, scoreboard: Scoreboard) -> None:
         self._scoreboard = scoreboard
-        self._slot = slot
-        self.timeout = timeout
+        self._slot = scoreboard.add_slot()
         self.started = 0.0
         # Re-entrant, because the signal's handler may interrupt the thread that holds it.
         self._lock = threading.RLock()
@@ -64,18 +63,18 @@ class Slot:
     def vacate(self) -> None:
         self._scoreboard.vacate(self._slot)
 
-    def enforce(self, now: float) -> None:
+    def enforce(self) -> None:
         """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
         Called on the main thread, by the signal's handler."""
         with self._lock:
             place, since = self._scoreboard.occupant(self._slot)
             if not self._armed or not place or isinstance(self._fired, EventCancelled):
                 return
-            limit = self._scoreboard.limit(self._slot, since, self.timeout)
-            if self._scoreboard.is_to_end(self._slot, since):
+            reason = self._scoreboard.interruption(self._slot, since)
+            if reason == CANCELLED:
                 self._fired = EventCancelled("somebody has cancelled this event")
-            elif self._fired is None and limit is not None and now - since >= limit:
-                self._fired = TimeLimitReached(f"over its limit of {limit:g} s")
+            elif self._fired is None and reason is not None:
+                self._fired = TimeLimitReached(f"over its limit of {reason:g} s")
             else:
                 return
             self.interrupt()

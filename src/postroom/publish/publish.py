@@ -31,6 +31,8 @@ def queue_json_publish(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
@@ -44,6 +46,9 @@ def queue_json_publish(
     - ``at``: the time at which it is due, with a time zone, instead of a delay.
     - ``expires``: seconds or a ``timedelta`` after which the event is discarded if it has not started.
     - ``urgent``: it overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
+    - ``timeout``: seconds or a ``timedelta`` that replace the worker's time limit for this event.
+    - ``hard_timeout``: the run time after which the worker's process is killed, within a second and whatever else
+      runs there. If ``timeout`` is not given, it is the same.
     - ``event_id``: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event
       again after PublishUnknown.
     - ``headers``: metadata that travels with the event.
@@ -64,7 +69,8 @@ def queue_json_publish(
     if connection is None:  # a connection of the caller's own may block the loop
         refuse_on_a_loop("queue_json_publish", "aqueue_json_publish")
     declared = registry.queue(queue)
-    message = message_of(declared, payload, event_id, headers_of(declared, headers, expires, urgent))
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    message = message_of(declared, payload, event_id, its_headers)
     send(declared.name, [message], seconds_of(declared, delay, at), outbox, using, connection)
     return message.id
 
@@ -77,13 +83,16 @@ async def aqueue_json_publish(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
 ) -> str:
     """Publishes like ``queue_json_publish``, but waits for the broker in a thread. Django has no transactions in
     async code, so the event is published at once."""
     declared = registry.queue(queue)
-    message = message_of(declared, payload, event_id, headers_of(declared, headers, expires, urgent))
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    message = message_of(declared, payload, event_id, its_headers)
     import asyncio
 
     await asyncio.to_thread(send, declared.name, [message], seconds_of(declared, delay, at), True, None, None)
@@ -98,6 +107,8 @@ def queue_json_publish_many(
     at: datetime | None = None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
     using: str | None = None,
@@ -112,7 +123,7 @@ def queue_json_publish_many(
     if connection is None:
         refuse_on_a_loop("queue_json_publish_many", "asyncio.to_thread(queue_json_publish_many, …)")
     declared = registry.queue(queue)
-    common = headers_of(declared, headers, expires, urgent)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
     seconds = seconds_of(declared, delay, at)
     if not isinstance(payloads, Iterable):
         raise PostroomError(f"payloads {payloads!r:.80} for queue {declared.name!r}: give a list of them")
@@ -167,9 +178,11 @@ def headers_of(
     headers: Mapping[str, Header] | None,
     expires: float | timedelta | None = None,
     urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
 ) -> Headers:
-    """Returns a new event's headers: the publisher's own, and its version, deadline and urgency. Raises
-    PostroomError."""
+    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency and time limits.
+    Raises PostroomError."""
     fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
     if urgent:
         if queue.order is not None:
@@ -180,6 +193,8 @@ def headers_of(
         fresh[h.URGENT] = True
     if expires is not None:
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
+    if timeout is not None or hard_timeout is not None:
+        fresh |= _time_limits(queue, timeout, hard_timeout)
     if not headers:
         return fresh
     if not isinstance(headers, Mapping):
@@ -194,6 +209,22 @@ def headers_of(
         fresh[name] = value
     check_headers(queue.name, fresh)
     return fresh
+
+
+def _time_limits(
+    queue: Queue[Any], soft: float | timedelta | None, hard: float | timedelta | None
+) -> dict[str, float]:
+    limits = {}
+    for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
+        if value is not None:
+            limits[header] = _seconds(name, value, queue)
+            if not limits[header]:
+                raise PostroomError(f"{name} {value!r} for queue {queue.name!r}: give more than 0 seconds, or None")
+    if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
+        raise PostroomError(
+            f"hard_timeout {hard!r} for queue {queue.name!r} is shorter than timeout {soft!r}: give at least as much"
+        )
+    return limits
 
 
 def seconds_of(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:

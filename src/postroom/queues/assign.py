@@ -36,8 +36,8 @@ class Options(Struct, frozen=True, kw_only=True):
     """The options of ``assign_queue`` that say how a worker is run. A consumer gets them as MessagePack."""
 
     timeout: float | None = DEFAULT_TIMEOUT
-    concurrency: int = 1
-    processes: int = 1
+    concurrency: int | None = None
+    processes: int | None = None
     dedicated: bool = False
     prefetch: int | None = None
     batch_size: int = 100
@@ -86,9 +86,10 @@ class AssignQueue(_OtherOptions, frozen=True):
     is given, the payload type is read from the worker's annotation.
 
     - ``timeout``: seconds that one ``consume`` may take, or None. Then ``TimeLimitReached`` is raised in it, and
-      after a grace period its process is killed.
+      8 seconds later its process is killed.
     - ``concurrency``: how many events one executor runs at once, on threads or, for async functions, as tasks.
-    - ``processes``: how many executors run the worker.
+    - ``processes``: how many executors run the worker. Both are 1 by default. In the shared pool of ``process_queue
+      --processes``, their product is an upper bound, and a queue that declares neither may use the whole pool.
     - ``dedicated``: the queue gets its own executor, and its own program in the files of ``postroom deploy``.
     - ``prefetch``: how many events a consumer holds. The default is about one second's work.
     - ``batch_size``, ``batch_seconds``: a batch runs when it is full, or when its oldest event has waited this long.
@@ -298,8 +299,8 @@ def _payload_type(target: Any, kind: WorkerKind) -> Any:
 
 def _check(name: str, kind: WorkerKind, options: Options) -> None:
     for option, value, kinds in (
-        ("concurrency", options.concurrency, int),
-        ("processes", options.processes, int),
+        ("concurrency", options.concurrency, int | None),
+        ("processes", options.processes, int | None),
         ("batch_size", options.batch_size, int),
         ("prefetch", options.prefetch, int | None),
         ("recycle_events", options.recycle_events, int | None),
@@ -326,9 +327,9 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
             )
     if not 0 <= options.batch_seconds <= 3600:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
-    if options.batch_size > 10_000 or options.concurrency > 1000 or options.processes > 256:
+    if options.batch_size > 10_000 or (options.concurrency or 1) > 1000 or (options.processes or 1) > 256:
         raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
-    if kind == WorkerKind.BATCH and options.concurrency > 1:
+    if kind == WorkerKind.BATCH and (options.concurrency or 1) > 1:
         raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
     if kind == WorkerKind.BATCH and options.prefetch is not None and options.prefetch < options.batch_size:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")

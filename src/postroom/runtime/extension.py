@@ -79,6 +79,9 @@ class Extension:
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""
 
+    def before_fork(self) -> None:
+        """Closes the connections that the application's import has opened, so that executors can be forked."""
+
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Returns the handler that runs in the place of ``handler``. Called when the queue's worker starts. An
         extension for all queues is called again if another one is added later."""

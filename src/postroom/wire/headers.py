@@ -15,6 +15,8 @@ KEY: Final = "postroom-key"  # events of one key keep their order; absent where 
 LIMIT_KEY: Final = "postroom-limit-key"  # events of one such key are counted together; empty: all of the queue
 URGENT: Final = "postroom-urgent"  # True: it overtakes the events that wait and are not urgent
 UNIQUE_BY: Final = "postroom-unique-by"  # of the events with the same limit key and this value that wait, one runs
+TIMEOUT: Final = "postroom-timeout"  # seconds: the soft time limit, in the place of its queue's
+HARD_TIMEOUT: Final = "postroom-hard-timeout"  # seconds of run time after which its executor is killed
 VERSION: Final = "postroom-version"  # of the payload; absent means 1
 ATTEMPTS: Final = "postroom-attempts"  # how many attempts have failed, crashes included
 CRASHES: Final = "postroom-crashes"  # how many of these attempts killed the executor
@@ -81,6 +83,16 @@ def text(headers: Mapping[str, Header], name: str) -> str:
     """Returns a header as text, or an empty string."""
     value = headers.get(name)
     return value if isinstance(value, str) else ""
+
+
+def time_limits(headers: Mapping[str, Header], usual: float | None) -> tuple[float | None, float | None]:
+    """Returns the event's soft time limit, by default ``usual``, and the seconds from there to its hard limit, or
+    None if it has no hard limit of its own."""
+    soft, hard = (max(0.0, moment(headers, name) or 0.0) for name in (TIMEOUT, HARD_TIMEOUT))
+    if not hard:
+        return soft or usual, None
+    soft = min(soft or hard, hard)
+    return soft, hard - soft
 
 
 def awaits_result(headers: Mapping[str, Header]) -> bool:

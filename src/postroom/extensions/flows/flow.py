@@ -146,6 +146,6 @@ def _declare_signals(given: DeclareFlow, name: str) -> None:
     max_bytes = registry.queue(name).max_bytes
     of_signals: Queue[Any] = Queue(name + SIGNALS_SUFFIX, Signal, order_by="flow", max_bytes=max_bytes)
 
-    @assign_queue(of_signals, concurrency=min(given.concurrency, MAX_SIGNAL_THREADS))
+    @assign_queue(of_signals, concurrency=given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS))
     def receive_signal(event: Signal) -> None:
         signals.receive(name, current_attempt().messages[0], event)

@@ -267,9 +267,10 @@ def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.Monke
     monkeypatch.setattr(runtime.current().extensions, "installed", [FreshConnections()])
     lane, page = QueueRunner(registry.assignments()["strikes"]), Scoreboard(new_scoreboard_file(), 1)
     said: list[Up] = []
+    guard = Slot(page)
 
     def consume(number: int, strike: int) -> int:
-        guard, calls = Slot(page, 0, None), 0
+        calls = 0
 
         def trace(frame: FrameType, event: str, argument: object) -> None:
             nonlocal calls

@@ -102,7 +102,7 @@ class Consumer:
         item = Item(message.id, message.body, message.headers, message.published, 1)
         scoreboard = Scoreboard(new_scoreboard_file(), 1)
         try:
-            report, slot = Report(runner, scoreboard, outcomes.append), Slot(scoreboard, 0, None)
+            report, slot = Report(runner, scoreboard, outcomes.append), Slot(scoreboard)
             if runner.kind == WorkerKind.ASYNC:
                 scoreboard.mark_all([1], SENT)
                 consume_here(report, [item], slot)

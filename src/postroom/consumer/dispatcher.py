@@ -1,0 +1,178 @@
+"""Decides which executor of a pool gets which events, and shares the pool's threads fairly among its queues.
+
+A queue holds *slots* in an executor: so many of its events may run there at a time. If its events are short, some
+more are sent ahead, and wait in the executor for the same slots. A slot is free again when no event is left for it.
+
+In a shared pool, each slot of a synchronous worker takes one of a limited number of threads:
+
+- A free thread goes to the queue that holds the fewest, and among those to the one that has had the least time.
+- While a queue waits for a thread, no other gets further events for the slots that it holds. So these become free.
+- Queues with long events never take the last free thread, which keeps the others from waiting for hours.
+"""
+
+import heapq
+import math
+from collections.abc import Callable, Iterable
+from itertools import chain, count
+from typing import Final
+
+from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
+
+from .executor_process import ExecutorProcess
+from .executors import Executors
+from .in_flight import InFlightEvent
+from .pool_size import Bounds, PoolSize
+from .queue_state import QueueState
+
+LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
+
+Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
+"""Sends events to an executor, with the number of slots that their queue then holds there."""
+
+
+class Dispatcher:
+    """Sends the waiting events of a pool's ``queues`` to its ``members``. It calls ``later`` with a queue and a
+    number of seconds if that queue's events may start only then."""
+
+    def __init__(
+        self,
+        size: PoolSize,
+        queues: list[QueueState],
+        members: list[ExecutorProcess],
+        executors: Executors,
+        run: Run,
+        later: Callable[[QueueState, float], None],
+    ) -> None:
+        self.queues = queues
+        self.bounds: dict[str, Bounds] = {queue.name: size.bounds(queue.declaration) for queue in queues}
+        self._threads = size.threads or 0
+        self._capacity = self._threads * size.processes
+        self._members = members
+        self._executors = executors
+        self._run = run
+        self._later = later
+        self._sharing = {
+            queue.name: queue for queue in queues if size.threads and queue.declaration.kind != WorkerKind.ASYNC
+        }
+        """The queues that compete for threads."""
+        self._time = dict.fromkeys(self._sharing, 0.0)  # the seconds that each has had, as in start-time fair queuing
+        self._clock = 0.0  # an idle queue saves up no time: its count begins here again
+        self._turn = dict.fromkeys(self._sharing, 0)
+        self._turns = count(1)
+
+    def feed(self) -> None:
+        """Sends as many waiting events as may be sent."""
+        competing = []
+        for queue in self.queues:
+            if queue.waiting:
+                if queue.name in self._sharing:
+                    competing.append(queue)
+                else:
+                    self._send_all(queue)
+        if len(competing) == 1:
+            self._send_all(competing[0])
+        elif competing:
+            self._share(competing)
+
+    def ran(self, queue: QueueState, seconds: float) -> None:
+        """Records that events of this queue have run for so long."""
+        if queue.name in self._time:
+            self._time[queue.name] += seconds
+
+    def held(self, queue: QueueState) -> int:
+        """Returns how many slots the queue holds in the pool."""
+        return sum([executor.slots.get(queue.name, 0) for executor in self._members])
+
+    def expected_slots(self, queues: Iterable[QueueState]) -> dict[QueueState, int]:
+        """Returns how many slots each of these busy queues can expect: those that it holds and the free ones, or else
+        its fair share."""
+        sharing = [queue for queue in queues if queue.name in self._sharing]
+        free, fair = self._free(), -(-self._capacity // max(1, len(sharing)))
+        return {queue: min(self.bounds[queue.name].total, max(self.held(queue) + free, fair)) for queue in sharing}
+
+    def running(self, queue: QueueState) -> list[InFlightEvent]:
+        """Returns the queue's events that any executor of this consumer holds."""
+        events = chain.from_iterable(executor.events.values() for executor in self._executors.all)
+        return [event for event in events if event.delivery.queue == queue.name]
+
+    def _share(self, queues: list[QueueState]) -> None:
+        """Hands out the free threads one at a time. Then sends events ahead, unless another queue needs a thread."""
+        turns = [self._rank(queue) for queue in queues] if self._free() else []
+        heapq.heapify(turns)
+        blocked = set()  # these had a free thread, but none of their events may start now
+        while turns and self._free():
+            queue = self._sharing[heapq.heappop(turns)[-1]]
+            sent = self._send(queue, 1)
+            if sent and queue.waiting:
+                heapq.heappush(turns, self._rank(queue))
+            elif sent is False:
+                blocked.add(queue)
+        waiting = [queue for queue in queues if queue.waiting and queue not in blocked]
+        starved = [queue for queue in waiting if self.held(queue) < self.bounds[queue.name].total]
+        for queue in waiting if not starved else starved if len(starved) == 1 else ():
+            self._send_all(queue)
+
+    def _rank(self, queue: QueueState) -> tuple[int, float, int, str]:
+        name = queue.name
+        return self.held(queue), max(self._time[name], self._clock), self._turn[name], name
+
+    def _send_all(self, queue: QueueState) -> None:
+        while queue.waiting and self._send(queue):
+            pass
+
+    def _send(self, queue: QueueState, new_slots: int | None = None) -> bool | None:
+        """Sends events to the best executor. With ``new_slots``, it takes up to so many more slots, and at least one.
+        Returns None if no executor has room, False if no event may start now, and True otherwise."""
+        name, bounds, sharing = queue.name, self.bounds[queue.name], queue.name in self._sharing
+        spare = min(bounds.total - self.held(queue), new_slots or bounds.total)
+        able = [executor for executor in self._members if executor.able]
+        if sharing:
+            spare = min(spare, self._free_for(queue))
+        elif self._threads:  # async workers stay together
+            able = able[: bounds.executors]
+        offers = []
+        for number, executor in enumerate(able):
+            held, load = executor.slots.get(name, 0), executor.load[name]
+            free = self._threads - self._busy(executor) if sharing else bounds.each
+            more = max(0, min(spare, bounds.each - held, free))
+            if more or (held and new_slots is None):
+                room = min(max(queue.room(load, held + more), more), executor.allowance(queue.declaration))
+                if room > 0:
+                    offers.append((more > 0, free, -load, number, room, held + more))
+        if not offers:
+            return None
+        *_, number, room, slots = max(offers)
+        # A few events are spread over the executors, so that none is idle while another has several.
+        events, due = queue.next(min(room, math.ceil(len(queue.waiting) / len(offers))), self._with_executors)
+        if not events:
+            if due is not None:
+                self._later(queue, due)
+            return False
+        if sharing:
+            self._clock = self._time[name] = max(self._time[name], self._clock)
+            self._turn[name] = next(self._turns)
+        self._run(able[number], queue, events, slots)
+        return True
+
+    def _with_executors(self, queue: QueueState) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
+        running = self.running(queue)
+        return running, filter(self._executors.has_not_started, running)
+
+    def _busy(self, executor: ExecutorProcess) -> int:
+        return sum([slots for name, slots in executor.slots.items() if name in self._sharing])
+
+    def _free(self) -> int:
+        """Returns the number of free threads. Those of an executor that is being replaced count against the pool."""
+        return self._capacity - sum(map(self._busy, self._members))
+
+    def _free_for(self, queue: QueueState) -> int:
+        if self._capacity == 1 or not _has_long_events(queue) or all(map(_has_long_events, self._sharing.values())):
+            return self._free()
+        held = chain.from_iterable(executor.slots.items() for executor in self._members)
+        long = sum(slots for name, slots in held if name in self._sharing and _has_long_events(self._sharing[name]))
+        return min(self._free(), self._capacity - 1 - long)
+
+
+def _has_long_events(queue: QueueState) -> bool:
+    timeout = queue.declaration.timeout
+    return timeout is None or timeout > DEFAULT_TIMEOUT or (queue.tally.mean or 0.0) >= LONG_EVENT

@@ -1,0 +1,144 @@
+"""The started workers of an executor: hands them the consumer's events, and reports their progress."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import structs
+
+from postroom.queues.assign import WorkerKind
+from postroom.wire import event
+
+from .own_thread import OwnThread, exit_on_error
+from .protocol import GaveBack, GetStacks, Progressed, Recall, Scoreboard, Stacks, Stop, Up, Work
+from .report import FLUSH_INTERVAL, Report
+from .runner import QueueRunner
+from .slot import Slot
+from .threads import QueueThreads, ThreadPool
+
+if TYPE_CHECKING:
+    from .async_worker import LoopThread, WorkerTasks
+
+MAX_PROGRESS_LENGTH: Final = 100  # characters
+
+Started = tuple[QueueRunner, OwnThread | None]
+"""A worker, and the thread on which it has started if it needs one of its own."""
+
+
+class Workers:
+    """The workers of all queues of an executor. Synchronous ones share a pool of at most ``threads`` threads, and
+    async ones share an event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt
+    even a system call."""
+
+    def __init__(
+        self, started: list[Started], threads: int | None, scoreboard: Scoreboard, send: Callable[[Up], None]
+    ) -> None:
+        self._started = started
+        self._main = OwnThread(None) if threads == 1 else None
+        self._pool = ThreadPool(scoreboard, threads, self._main)
+        self._queues: dict[str, QueueThreads | WorkerTasks] = {}
+        self._loop: LoopThread | None = None
+        self._reports: list[Report] = []
+        self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
+        self._send = send
+        self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
+        self.running = self._pool.running
+        """Returns the events that the synchronous workers are consuming."""
+        recycles = any(runner.options.recycle_memory for runner, _ in started)
+        for runner, thread in started:
+            report = Report(runner, scoreboard, send, self._waiting, recycles)
+            self._reports.append(report)
+            if runner.kind == WorkerKind.ASYNC:
+                from . import async_worker
+
+                self._loop = self._loop or async_worker.LoopThread(scoreboard)
+                self._queues[runner.name] = async_worker.WorkerTasks(report, self._loop.slots, self._loop.loop)
+            else:
+                self._queues[runner.name] = QueueThreads(report, self._pool, thread)
+
+    def start(self) -> None:
+        threading.Thread(target=exit_on_error, args=(self._report,), name="postroom-report", daemon=True).start()
+        event.listen_to_progress(self._note_progress)
+        if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
+            threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
+
+    def run(self, inbox: Iterator[Any]) -> None:
+        """Consumes the consumer's events until it says to stop, and waits for those that are running."""
+        if self._main is None:
+            exit_on_error(self._read, inbox)
+        else:
+            reader = threading.Thread(
+                target=exit_on_error, args=(self._read, inbox), name="postroom-reader", daemon=True
+            )
+            reader.start()
+            exit_on_error(self._main.run)
+            reader.join()
+        if self._loop is not None:
+            self._loop.finish([each for each in self._queues.values() if not isinstance(each, QueueThreads)])
+        for report in self._reports:
+            report.flush()
+
+    def enforce_limits(self) -> None:
+        """Raises TimeLimitReached or EventCancelled as the consumer has asked. Called on the main thread."""
+        for slot in self._slots():
+            slot.enforce()
+
+    def _slots(self) -> list[Slot]:
+        return [*(() if self._loop is None else self._loop.slots.all), *(each.slot for each in self._pool.threads)]
+
+    def _read(self, inbox: Iterator[Any]) -> None:
+        queues = self._queues
+        for message in inbox:
+            if isinstance(message, Work):
+                queues[message.queue].put(message.items, message.slots)
+            elif isinstance(message, Recall):
+                self._send(GaveBack(queues[message.queue].recall()))
+            elif isinstance(message, GetStacks):
+                self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
+            elif isinstance(message, Stop):
+                break
+        for runner, _ in self._started:
+            runner.stopping.set()
+        self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
+        for queue in queues.values():
+            if isinstance(queue, QueueThreads):
+                queue.join()
+        if self._main is not None:
+            self._main.end()
+
+    def _report(self) -> None:
+        """Sends buffered outcomes and progress reports to the consumer, 50 ms after the first one was buffered."""
+        while True:
+            self._waiting.get()
+            time.sleep(FLUSH_INTERVAL)
+            for report in self._reports:
+                report.flush()
+            events = []
+            for _ in range(len(self._progress)):  # a worker may add the next one faster than we take it
+                (queue, event_id), progress = self._progress.popitem()
+                events.append((queue, event_id, structs.replace(progress, text=_short(progress.text))))
+            if events:
+                self._send(Progressed(events))
+
+    def _note_progress(self, queue: str, event_id: str, progress: event.Progress) -> None:
+        """Buffers a progress report. It never blocks, so any thread or signal handler may call it. Reports from a
+        worker's forked child are never sent."""
+        self._progress[queue, event_id] = progress
+        if self._waiting.empty():
+            self._waiting.put(None)
+
+
+def _short(text: str) -> str:
+    """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
+    short = text if len(text) <= MAX_PROGRESS_LENGTH else text[: MAX_PROGRESS_LENGTH - 1] + "…"
+    return short.encode("utf-8", "backslashreplace").decode()
+
+
+def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
+    """Calls the extensions' housekeeping on a thread of its own, so that a slow database delays no event."""
+    while True:
+        time.sleep(1.0)
+        for maintain in maintenance:
+            maintain()
