@@ -1,5 +1,7 @@
 """Time limits: soft, hard, and what they spare."""
 
+import time
+
 import pytest
 
 from postroom.wire import headers as h
@@ -117,3 +119,48 @@ def test_decoding_is_limited_too(stage: Stage) -> None:
         assert "TimeLimitReached" in reasons[bad[one]]
         assert "SIGSEGV" in reasons[bad[one + 1]]
         assert "KeyError" in reasons[bad[one + 2]]
+
+
+def pooled(stage, *flags):
+    return stage.consumer(
+        "--queue", "first", "--queue", "hurried", "--queue", "batches", *flags, app="tests.apps.pooled"
+    )
+
+
+def test_an_events_timeout_replaces_that_of_its_queue(stage):
+    (short,) = stage.publish("first", {"do": "loop"}, headers={h.TIMEOUT: 0.25})
+    stage.publish("hurried", {"do": "wait", "seconds": 1, "n": "long"}, headers={h.TIMEOUT: 60})
+    stage.publish("batches", {"n": "a"}, headers={h.TIMEOUT: 0.2})
+    stage.publish("batches", {"do": "wait", "seconds": 1, "n": "b"})
+    pooled(stage)
+    stage.until(lambda: stage.dead("first") and {"long", "a", "b"} <= set(stage.ns()))
+    assert "TimeLimitReached: over its limit of 0.25 s" in stage.reasons("first")[short]
+    assert stage.dead("hurried") == stage.dead("batches") == []
+    assert "another is started" not in stage.log()
+
+
+@pytest.mark.parametrize("do", ["swallow", "in C"])
+def test_an_events_hard_timeout_does_not_wait_for_other_events(stage, do):
+    stage.publish("first", {"do": "gate", "n": "neighbour"})
+    pooled(stage, "--processes", "1", "--threads", "2", "--kill-after", "3600")
+    stage.until(lambda: stage.ns("begin"))
+    (late,) = stage.publish("first", {"do": do}, headers={h.TIMEOUT: 0.2, h.HARD_TIMEOUT: 0.6})
+    stage.until(lambda: stage.dead("first"))
+    stage.open_gate()
+    stage.until(lambda: stage.ns() == ["neighbour"])
+    assert stage.reasons("first").keys() == {late}
+    assert "killed at its hard time limit" in stage.reasons("first")[late]
+    assert {effect["attempt"] for effect in stage.effects("begin")} == {1}
+
+
+def test_an_events_hard_timeout_may_be_later_than_the_usual_one(stage):
+    stage.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
+    pooled(stage, "--kill-after", "0")
+    stage.until(lambda: stage.dead("first"))
+    assert time.monotonic() - stage.effects("begin")[0]["at"] > 1.5
+
+
+def test_a_long_grace_period_does_not_postpone_the_hard_limit(stage):
+    stage.publish("hurried", {"do": "swallow"}, {"n": "next"})
+    pooled(stage, "--grace", "3600", "--kill-after", "0.2")
+    stage.until(lambda: stage.ns() == ["next"])

@@ -229,6 +229,22 @@ def test_at_a_time(invites: Queue[Invite], sent: Sent) -> None:
         queue_json_publish(invites, Invite("a@x"), at=datetime.now(UTC), delay=5)
 
 
+def test_time_limits(invites: Queue[Invite], sent: Sent) -> None:
+    ada = Invite("a@x")
+    queue_json_publish(invites, ada, timeout=timedelta(minutes=1), hard_timeout=90)
+    queue_json_publish_many(invites, [ada], hard_timeout=0.5)
+    limits = [message.headers for _, message, _ in sent]
+    assert limits == [{"postroom-timeout": 60.0, "postroom-hard-timeout": 90.0}, {"postroom-hard-timeout": 0.5}]
+    for wrong in (
+        {"timeout": 0},
+        {"timeout": "5"},
+        {"hard_timeout": float("nan")},
+        {"timeout": 2, "hard_timeout": 1},
+    ):
+        with pytest.raises(PostroomError, match=r"timeout .* for queue 'test_invites'"):
+            queue_json_publish(invites, ada, **wrong)
+
+
 def test_urgent(invites: Queue[Invite], sent: Sent) -> None:
     queue_json_publish(invites, Invite("a@x"), urgent=True)
     queue_json_publish_many(invites, [Invite("a@x")], urgent=True)

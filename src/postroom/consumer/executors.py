@@ -34,7 +34,7 @@ class Template:
 
     def __init__(self) -> None:
         self.process: ExecutorProcess | None = None
-        self.obstacle = ""  # why there is none, as last logged
+        self.is_impossible = False  # the reason has been logged
 
     def discard(self) -> None:
         if self.process is not None:
@@ -83,9 +83,9 @@ class Executors:
         if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
             obstacle = "this system does not let the consumer adopt forked processes"
         if obstacle:
-            if obstacle != template.obstacle:
+            if not template.is_impossible:
                 log.info("each executor imports the application itself, because %s", obstacle)
-            template.obstacle = obstacle
+            template.is_impossible = True
             return
         template.process = self._add(serves=False, alone=False)
         if not self._fork(template.process, executor, is_template=True):

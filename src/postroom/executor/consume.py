@@ -95,7 +95,9 @@ def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> 
             result = act(*arguments)
         except BaseException as raised:  # noqa: BLE001 - sys.exit in a worker is a failure like any other
             error = raised
-        slot.disarm()
+        fired = slot.disarm()
+        if fired is not None and type(error) is type(fired) and error is not None:
+            error.args = fired.args  # only a class can be raised in another thread
     except (TimeLimitReached, EventCancelled) as late:
         # Raised after the worker had ended, and before disarm.
         error = late

@@ -41,6 +41,8 @@ def obstacle(own: Container[int]) -> str:
         with suppress(FileNotFoundError):  # the descriptor by which the folder was listed
             if int(path.name) > 2 and int(path.name) not in own and not _is_shareable(path):
                 return f"its import leaves {path.readlink()} open"
+    if _has_shared_memory():
+        return "its import creates shared memory, as a lock of multiprocessing does"
     if _has_temporary_folder():
         return "its import creates a temporary folder, which the first executor to exit would delete"
     if _has_native_threads():
@@ -57,6 +59,11 @@ def _is_shareable(path: Path) -> bool:
     if stat.S_ISCHR(mode):
         return str(path.readlink()).startswith(_STATELESS_DEVICES)
     return fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
+
+
+def _has_shared_memory() -> bool:
+    mappings = (line.split() for line in (_PROCESS / "maps").read_bytes().splitlines())
+    return any(fields[1] == b"rw-s" for fields in mappings)
 
 
 def _has_temporary_folder() -> bool:

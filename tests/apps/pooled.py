@@ -1,0 +1,62 @@
+"""Queues for a shared pool."""
+
+import asyncio
+import signal
+import sqlite3
+import threading
+
+from postroom import BatchWorker, Queue, Worker, assign_queue
+
+from .acts import ACTS, Act, act, note
+
+note("import")
+
+
+def queue(name: str) -> Queue[Act]:
+    return Queue(name, Act, backoff=0.02, max_attempts=1, max_crashes=1)
+
+
+assign_queue(queue("first"))(act)
+assign_queue(queue("second"))(act)
+assign_queue(queue("pairs"), concurrency=2)(act)
+assign_queue(queue("videos"), timeout=3600)(act)
+assign_queue(queue("hurried"), timeout=0.2)(act)
+assign_queue(queue("apart"), dedicated=True)(act)
+assign_queue(queue("once_each"), recycle_events=1)(act)
+assign_queue(queue("thrice_each"), recycle_events=3, concurrency=2)(act)
+
+
+async def act_async(event: Act) -> None:
+    note("begin", n=event.get("n"), loop=id(asyncio.get_running_loop()))
+    await asyncio.to_thread(ACTS[event.get("do", "ok")], event)
+    note("end", n=event.get("n"))
+
+
+ASYNC = [f"async_{number}" for number in range(12)]
+for name in ASYNC:
+    assign_queue(queue(name))(act_async)
+
+
+@assign_queue(queue("bound"))
+class Bound(Worker[Act]):
+    def start(self) -> None:
+        self.connection = sqlite3.connect(":memory:")
+
+    def consume(self, event: Act) -> None:
+        self.connection.execute("SELECT 1")
+        act(event)
+
+
+@assign_queue(queue("batches"), batch_seconds=0.01)
+class Batches(BatchWorker[Act]):
+    def consume_batch(self, events: list[Act]) -> None:
+        for event in events:
+            note("begin", n=event.get("n"))
+            ACTS[event.get("do", "ok")](event)
+            note("end", n=event.get("n"))
+
+
+@assign_queue(queue("alarms"))
+def set_alarm(event: Act) -> None:
+    signal.signal(signal.SIGALRM, lambda *_: None)
+    note("end", n=event["n"], thread=threading.current_thread().name)

@@ -1,0 +1,147 @@
+"""``process_queue --processes --threads``: one pool for all queues."""
+
+import signal
+from collections import Counter
+from itertools import accumulate
+from pathlib import Path
+
+import pytest
+
+from tests.consumer.stage import children, templates
+
+APP = "tests.apps.pooled"
+ASYNC = [f"async_{number}" for number in range(12)]
+
+
+def start(stage, queues, *flags):
+    return stage.consumer(*(f"--queue={queue}" for queue in queues), *flags, app=APP)
+
+
+def gated(prefix, number):
+    return [{"do": "gate", "n": f"{prefix}{n}"} for n in range(number)]
+
+
+def most_at_once(stage, prefix=""):
+    changes = [
+        (effect["at"], change)
+        for what, change in (("begin", 1), ("end", -1))
+        for effect in stage.effects(what)
+        if str(effect["n"]).startswith(prefix)
+    ]
+    return max(accumulate(change for _, change in sorted(changes)))
+
+
+def test_a_queue_that_declares_no_size_uses_the_whole_pool(stage):
+    stage.publish("first", *gated("a", 20))
+    consumer = start(stage, ["first", "second", "videos"], "--processes", "2", "--threads", "3")
+    stage.until(lambda: len(stage.ns("begin")) == 6)
+    assert Counter(effect["pid"] for effect in stage.effects("begin")) == dict.fromkeys(children(consumer.pid), 3)
+    stage.open_gate()
+    stage.until(lambda: len(stage.ns()) == 20)
+    assert most_at_once(stage) == 6
+    assert len(stage.effects("import")) == 1
+    assert stage.stop(consumer) == 0
+
+
+def test_the_bounds_hold_while_all_kinds_of_workers_share_the_pool(stage):
+    queues = ["first", "pairs", "bound", "videos", "batches"]
+    for queue in queues:
+        stage.publish(queue, *({"do": "wait", "seconds": n % 3 / 1000, "n": f"{queue}{n}"} for n in range(200)))
+    consumer = start(stage, queues, "--processes", "2", "--threads", "3")
+    stage.until(lambda: len(stage.ns()) == 1000)
+    assert len(set(stage.ns("begin"))) == len(stage.ns("begin")) == 1000
+    assert most_at_once(stage) <= 6
+    assert max(most_at_once(stage, queue) for queue in ("pairs", "bound", "batches")) <= 2
+    assert len(children(consumer.pid)) == 2
+
+
+def test_a_backlog_does_not_delay_another_queue(stage):
+    stage.publish("first", *({"do": "wait", "seconds": 0.001, "n": n} for n in range(20_000)))
+    start(stage, ["first", "second"], "--processes", "1")
+    stage.until(lambda: len(stage.ns()) > 100)
+    stage.publish("second", {"n": "other"})
+    stage.until(lambda: "other" in stage.ns())
+    assert stage.ns().index("other") < 10_000
+    assert {effect["thread"] for effect in stage.effects("begin")} == {"MainThread"}
+
+
+def test_long_events_leave_a_thread_to_the_other_queues(stage):
+    stage.publish("videos", *gated("video", 9))
+    consumer = start(stage, ["videos", "first"], "--processes", "1", "--threads", "3")
+    stage.until(lambda: len(stage.ns("begin")) == 2)
+    stage.publish("first", {"n": "mail"})
+    stage.until(lambda: stage.ns() == ["mail"])
+    assert len(stage.ns("begin")) == 3
+    assert len(children(consumer.pid)) == 1
+
+
+def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(stage):
+    start(stage, ["first"], "--processes", "2")
+    stage.publish("first", *({"n": n} for n in range(300)))
+    stage.until(lambda: len(stage.ns()) == 300)
+    stage.publish("first", {"do": "gate", "n": "slow"}, *({"n": n} for n in range(300, 400)))
+    stage.until(lambda: len(stage.ns()) == 400)
+
+
+def test_async_queues_share_one_process_and_one_loop(stage):
+    consumer = start(stage, ASYNC, "--processes", "4")
+    for queue in ASYNC:
+        stage.publish(queue, {"do": "gate", "n": queue})
+    stage.until(lambda: len(stage.ns("begin")) == 12)
+    assert len({(effect["pid"], effect["loop"]) for effect in stage.effects("begin")}) == 1
+    assert (len(children(consumer.pid)), templates(consumer.pid)) == (1, [])
+
+
+def test_a_dedicated_queue_stays_outside_the_pool(stage):
+    stage.publish("first", *gated("a", 2))
+    stage.publish("apart", *gated("b", 2))
+    start(stage, ["first", "apart"], "--processes", "1", "--threads", "2")
+    stage.until(lambda: len(stage.ns("begin")) == 3)
+    pids = {effect["n"]: effect["pid"] for effect in stage.effects("begin")}
+    assert pids["a0"] == pids["a1"] != pids["b0"]
+
+
+@pytest.mark.parametrize("queues", [["alarms"], ["alarms", "first"]])
+def test_a_worker_that_needs_the_main_thread_leaves_the_shared_threads(stage, queues):
+    stage.publish("alarms", *({"n": n} for n in range(5)))
+    start(stage, queues, "--processes", "2", "--threads", "2")
+    stage.until(lambda: len(stage.ns()) == 5)
+    assert {effect["thread"] for effect in stage.effects("end")} == {"MainThread"}
+    assert stage.dead("alarms") == []
+
+
+def test_a_crash_in_the_pool_costs_only_the_guilty_event(stage):
+    stage.publish("first", *gated("a", 2))
+    consumer = start(stage, ["first", "second"], "--processes", "1", "--threads", "3")
+    stage.until(lambda: len(stage.ns("begin")) == 2)
+    (guilty,) = stage.publish("second", {"do": "os._exit"})
+    stage.until(lambda: "another is started" in stage.log())
+    stage.open_gate()
+    stage.until(lambda: len(stage.ns()) == 2 and stage.dead("second"))
+    assert ([letter.id for letter in stage.dead("second")], stage.dead("first")) == ([guilty], [])
+    consumer.send_signal(signal.SIGHUP)
+    stage.until(lambda: "loaded the new code" in stage.log())
+    stage.publish("second", {"n": "after"})
+    stage.until(lambda: "after" in stage.ns())
+
+
+@pytest.mark.parametrize("flags", [(), ("--processes", "2", "--threads", "2")], ids=["own", "shared"])
+@pytest.mark.parametrize(("queue", "most"), [("once_each", 1), ("thrice_each", 3)])
+def test_no_process_runs_more_than_recycle_events(stage, flags, queue, most):
+    stage.publish(queue, *({"n": n} for n in range(12)))
+    start(stage, [queue], *flags)
+    stage.until(lambda: len(stage.ns()) == 12)
+    counts = list(Counter(effect["pid"] for effect in stage.effects("end")).values())
+    assert max(counts) == most
+    assert counts.count(most) >= 12 // most - len(flags[:1])  # each of two processes may stop short of it
+    assert len(stage.effects("import")) == 1
+
+
+def test_a_thousand_queues_do_not_need_a_thousand_threads(stage):
+    consumer = stage.consumer("--all", app="tests.apps.thousand")
+    for first in range(0, 200, 20):
+        for number in range(first, first + 20):
+            stage.publish(f"q{number}", {"n": number})
+        stage.until(lambda: len(stage.ns()) == first + 20)  # noqa: B023
+    (executor,) = children(consumer.pid)
+    assert len(list(Path(f"/proc/{executor}/task").iterdir())) < 80
