@@ -7,7 +7,7 @@ import threading
 
 from postroom import BatchWorker, Queue, Worker, assign_queue
 
-from .acts import ACTS, Act, act, note
+from .acts import ACTS, Act, act, folder, note
 
 note("import")
 
@@ -28,7 +28,12 @@ assign_queue(queue("thrice_each"), recycle_events=3, concurrency=2)(act)
 
 async def act_async(event: Act) -> None:
     note("begin", n=event.get("n"), loop=id(asyncio.get_running_loop()))
-    await asyncio.to_thread(ACTS[event.get("do", "ok")], event)
+    if event.get("do") == "block":
+        ACTS["sleep"](event)
+    elif event.get("do") == "block later":
+        asyncio.get_running_loop().call_later(0.05, lambda: (note("blocked"), ACTS["sleep"](event)))
+    else:
+        await asyncio.to_thread(ACTS[event.get("do", "ok")], event)
     note("end", n=event.get("n"))
 
 
@@ -54,6 +59,14 @@ class Batches(BatchWorker[Act]):
             note("begin", n=event.get("n"))
             ACTS[event.get("do", "ok")](event)
             note("end", n=event.get("n"))
+
+
+@assign_queue(queue("deaf"))
+def take_no_signals(event: Act) -> None:
+    """Waits in C for a lock of SQLite, without the GIL."""
+    note("begin", n=event["n"])
+    sqlite3.connect(folder() / "locked.db", timeout=120).execute("BEGIN IMMEDIATE")
+    note("end", n=event["n"])
 
 
 @assign_queue(queue("alarms"))

@@ -1,6 +1,7 @@
 """``process_queue --processes --threads``: one pool for all queues."""
 
 import signal
+import sqlite3
 from collections import Counter
 from itertools import accumulate
 from pathlib import Path
@@ -65,9 +66,10 @@ def test_a_backlog_does_not_delay_another_queue(stage):
     assert {effect["thread"] for effect in stage.effects("begin")} == {"MainThread"}
 
 
-def test_long_events_leave_a_thread_to_the_other_queues(stage):
-    stage.publish("videos", *gated("video", 9))
-    consumer = start(stage, ["videos", "first"], "--processes", "1", "--threads", "3")
+@pytest.mark.parametrize(("queue", "headers"), [("videos", {}), ("second", {"postroom-timeout": 3600})])
+def test_long_events_leave_a_thread_to_the_other_queues(stage, queue, headers):
+    stage.publish(queue, *gated("video", 9), headers=headers)
+    consumer = start(stage, [queue, "first"], "--processes", "1", "--threads", "3")
     stage.until(lambda: len(stage.ns("begin")) == 2)
     stage.publish("first", {"n": "mail"})
     stage.until(lambda: stage.ns() == ["mail"])
@@ -81,6 +83,63 @@ def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(stage):
     stage.until(lambda: len(stage.ns()) == 300)
     stage.publish("first", {"do": "gate", "n": "slow"}, *({"n": n} for n in range(300, 400)))
     stage.until(lambda: len(stage.ns()) == 400)
+
+
+def test_a_queue_whose_events_become_slow_gives_up_its_thread(stage):
+    start(stage, ["first", "second"], "--processes", "1")
+    stage.publish("first", *({"n": n} for n in range(2000)), *[{"do": "wait", "seconds": 0.3, "n": "slow"}] * 400)
+    stage.until(lambda: "slow" in stage.ns("begin"))
+    stage.publish("second", {"n": "other"})
+    stage.until(lambda: "other" in stage.ns())
+    assert stage.ns().count("slow") < 20
+
+
+def test_the_pool_goes_on_while_an_executor_waits_for_its_end(stage):
+    stage.publish("first", {"do": "gate", "n": "neighbour"})
+    stage.publish("hurried", {"do": "swallow"})
+    consumer = start(stage, ["first", "hurried"], "--processes", "1", "--threads", "4", "--kill-after", "3")
+    stage.until(lambda: "is over its hard limit" in stage.log())
+    (old,) = {effect["pid"] for effect in stage.effects("begin")}
+    stage.until(lambda: len(children(consumer.pid)) == 2 and old in children(consumer.pid))
+    stage.publish("first", {"n": "next"})
+    stage.until(lambda: "next" in stage.ns())
+    assert stage.effects("end")[0]["pid"] != old
+
+
+def test_an_async_event_is_interrupted_while_the_main_thread_takes_no_signals(stage):
+    lock = sqlite3.connect(stage.folder / "locked.db")
+    lock.execute("BEGIN IMMEDIATE")
+    stage.publish("deaf", {"n": "deaf"})
+    start(stage, ["deaf", "async_0"], "--processes", "1")
+    stage.until(lambda: stage.ns("begin"))
+    (late,) = stage.publish("async_0", {"do": "gate"}, headers={"postroom-timeout": 0.2})
+    stage.until(lambda: stage.dead("async_0"))
+    assert "TimeLimitReached" in stage.reasons("async_0")[late]
+    lock.close()
+    stage.until(lambda: stage.ns() == stage.ns("begin")[:1] == ["deaf"])
+
+
+def test_a_worker_that_blocks_the_loop_does_not_bury_events_of_other_queues(stage):
+    start(stage, ["async_0", "async_1"], "--processes", "1", "--kill-after", "0.2")
+    stage.publish("async_0", {"do": "gate", "n": "good"}, headers={"postroom-timeout": 3})
+    stage.until(lambda: stage.ns("begin"))
+    stage.publish("async_1", {"do": "block", "n": "bad"}, headers={"postroom-timeout": 3})
+    stage.until(lambda: "bad" in stage.ns("begin"))
+    stage.open_gate()
+    stage.until(lambda: stage.ns() == ["good"] and stage.dead("async_1"))
+    assert stage.dead("async_0") == []
+
+
+def test_a_blocked_loop_is_replaced_while_threads_are_busy(stage):
+    stage.publish("first", {"do": "gate", "n": "thread"})
+    stage.publish("async_0", {"do": "block later", "n": "blocks"})
+    start(stage, ["first", "async_0"], "--processes", "1", "--threads", "2")
+    stage.until(lambda: stage.effects("blocked"))
+    stage.publish("async_0", {"n": "next"})
+    stage.until(lambda: "next" in stage.ns())
+    stage.open_gate()
+    stage.until(lambda: "thread" in stage.ns())
+    assert stage.ns("begin").count("thread") == 1
 
 
 def test_async_queues_share_one_process_and_one_loop(stage):

@@ -119,6 +119,14 @@ def test_only_a_dedicated_queue_changes_a_file_and_no_line_of_others(local: Proj
     assert (after == before) == (output in ("cron", "nagios", "prometheus"))
 
 
+@pytest.mark.parametrize("output", ["supervisor", "systemd"])
+def test_the_size_of_the_pool_goes_to_the_shared_consumer(local: Project, output: str) -> None:
+    assert (
+        local.ok("deploy", output, "--processes", "4", "--threads", "8").count("--shared --processes=4 --threads=8")
+        == 1
+    )
+
+
 def test_two_applications_on_one_server_share_no_name(local: Project) -> None:
     """Otherwise the files of the second would replace those of the first, and its workers."""
     add_queue(local, "kettles", ", dedicated=True")

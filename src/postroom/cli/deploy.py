@@ -4,6 +4,7 @@ settings."""
 from typing import Any
 
 from .app_and_broker import application_for
+from .input import add_pool_size, pool_flags
 
 OUTPUTS = ("supervisor", "systemd", "cron", "nagios", "prometheus")
 
@@ -15,10 +16,11 @@ def add_arguments(parser: Any) -> None:
         "--name",
         help="the name after postroom- in the file; by default the application's, in Django the project folder's",
     )
+    add_pool_size(parser)
 
 
 def run(args: Any) -> None:
     app = application_for(args)
     from postroom.operate import deploy
 
-    print(getattr(deploy, args.output)(deploy.plan(app, args.user, args.name)), end="")
+    print(getattr(deploy, args.output)(deploy.plan(app, args.user, args.name, pool_flags(args))), end="")

@@ -25,6 +25,24 @@ def positive(text: str) -> int:
     return number
 
 
+def add_pool_size(parser: Any) -> None:
+    """Adds the options that give all queues of a consumer one pool."""
+    parser.add_argument(
+        "--processes",
+        metavar="N",
+        type=up_to(256),
+        help="all queues share one pool of N processes; with only --threads, one for each core of the container",
+    )
+    parser.add_argument(
+        "--threads", metavar="N", type=up_to(1000), help="the threads in each process of that pool; 1 by default"
+    )
+
+
+def pool_flags(args: Any) -> list[str]:
+    """Returns the given options of ``add_pool_size``, for the command line of ``process_queue``."""
+    return [f"--{name}={value}" for name in ("processes", "threads") if (value := getattr(args, name)) is not None]
+
+
 def up_to(most: int) -> Callable[[str], int]:
     """Returns a parser of integers from 1 to ``most``."""
 

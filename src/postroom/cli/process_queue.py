@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_seconds, address, seconds, up_to
+from .input import add_pool_size, add_seconds, address, pool_flags, seconds
 
 if TYPE_CHECKING:
     from postroom.consumer.choice import Choice
@@ -18,15 +18,7 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
-    parser.add_argument(
-        "--processes",
-        metavar="N",
-        type=up_to(256),
-        help="all queues share one pool of N processes; with only --threads, one for each core of the container",
-    )
-    parser.add_argument(
-        "--threads", metavar="N", type=up_to(1000), help="the threads in each process of that pool; 1 by default"
-    )
+    add_pool_size(parser)
     add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
     parser.add_argument(
         "--kill-after",
@@ -57,7 +49,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> int:
     """Runs a consumer. Only its executors import the application, unless ``--in-process`` is given."""
-    sized = args.processes is not None or args.threads is not None
+    sized = bool(pool_flags(args))
     if sized and args.in_process:
         raise UsageError(
             "--in-process runs one event at a time, in this process: leave out --processes and --threads"

@@ -4,7 +4,7 @@ import os
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_seconds
+from .input import add_pool_size, add_seconds, pool_flags
 
 
 def add_arguments(parser: Any) -> None:
@@ -14,6 +14,7 @@ def add_arguments(parser: Any) -> None:
         help="reload the workers' code when a Python file is saved (needs watchfiles)",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
+    add_pool_size(parser)
     add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
 
 
@@ -27,4 +28,4 @@ def run(args: Any) -> None:
     from postroom.supervise import run as supervise
 
     hear_signals()
-    asyncio.run(supervise.run(app, args.grace, args.reload, args.json))
+    asyncio.run(supervise.run(app, args.grace, pool_flags(args), args.reload, args.json))

@@ -14,17 +14,14 @@ import heapq
 import math
 from collections.abc import Callable, Iterable
 from itertools import chain, count
-from typing import Final
 
-from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
+from postroom.queues.assign import WorkerKind
 
 from .executor_process import ExecutorProcess
 from .executors import Executors
 from .in_flight import InFlightEvent
 from .pool_size import Bounds, PoolSize
 from .queue_state import QueueState
-
-LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
 
 Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
 """Sends events to an executor, with the number of slots that their queue then holds there."""
@@ -166,13 +163,9 @@ class Dispatcher:
         return self._capacity - sum(map(self._busy, self._members))
 
     def _free_for(self, queue: QueueState) -> int:
-        if self._capacity == 1 or not _has_long_events(queue) or all(map(_has_long_events, self._sharing.values())):
+        queues = self._sharing
+        if self._capacity == 1 or not queue.has_long_events or all(each.has_long_events for each in queues.values()):
             return self._free()
         held = chain.from_iterable(executor.slots.items() for executor in self._members)
-        long = sum(slots for name, slots in held if name in self._sharing and _has_long_events(self._sharing[name]))
+        long = sum(slots for name, slots in held if name in queues and queues[name].has_long_events)
         return min(self._free(), self._capacity - 1 - long)
-
-
-def _has_long_events(queue: QueueState) -> bool:
-    timeout = queue.declaration.timeout
-    return timeout is None or timeout > DEFAULT_TIMEOUT or (queue.tally.mean or 0.0) >= LONG_EVENT

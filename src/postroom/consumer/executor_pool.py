@@ -41,7 +41,7 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
-STALLED: Final = 0.1  # seconds of run time after which events that wait behind one are sent elsewhere
+STALLED: Final = 0.1  # seconds for which the events that were sent ahead may wait in an executor
 
 
 class ExecutorPool:
@@ -163,7 +163,7 @@ class ExecutorPool:
 
     def _all_executors(self) -> list[ExecutorProcess]:
         alone = self._quarantine.executor
-        return self._members if alone is None else [*self._members, alone]
+        return [*self._members, *([] if alone is None else [alone])]
 
     # Messages from its executors
 
@@ -332,6 +332,8 @@ class ExecutorPool:
             if executor.ready and executor.events:
                 self._timers.at("look", CHECK_INTERVAL, self._check_executors)
                 self._limits.enforce(executor)
+                if executor.stopping and self._size.threads and not executor.alone and executor not in self._retiring:
+                    self._retire(executor)  # the pool's other threads need not wait for its end
 
     def _rebalance(self) -> None:
         """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
@@ -348,13 +350,18 @@ class ExecutorPool:
                 self._relieve(queue, running.get(queue.name, {}))
 
     def _relieve(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
-        """Takes back the events that wait behind unexpectedly slow ones, if they could run elsewhere in the pool. If
-        all of the queue's slots stay busy, offers them to other consumers. ``running`` has the run times so far."""
-        held = self._dispatcher.held(queue)
-        for executor, seconds in running.items() if held < self._dispatcher.bounds[queue.name].total else ():
-            if executor.load[queue.name] > len(seconds) >= executor.slots[queue.name] and min(seconds) > STALLED:
-                queue.mean = max(queue.mean or 0.0, min(seconds))  # so that they are not sent ahead again
-                executor.send(Recall(queue.name))
+        """Takes back the events that were sent ahead if they turn out to be slow, so that they can run elsewhere in
+        the pool or make way for another queue. If all of the queue's slots stay busy, offers its events to other
+        consumers. ``running`` has the run times so far."""
+        total = self._dispatcher.bounds[queue.name].total
+        for executor, seconds in running.items():
+            slots = executor.slots[queue.name]
+            ahead = executor.load[queue.name] - slots
+            if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
+                mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > STALLED else 0.0)
+                if mean * ahead > STALLED:
+                    queue.mean = mean  # so that they are not sent ahead again
+                    executor.send(Recall(queue.name))
         everywhere = [each for seconds in running.values() for each in seconds]
         stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
         if stalled < prefetch.HELD_SECONDS:
@@ -384,8 +391,11 @@ class ExecutorPool:
             if spent and not executor.events:
                 executor.end()
         elif spent or (executor.memory and any(_is_over_memory(executor, each) for each in self.declarations)):
-            self._retiring[executor] = False
-            self.start()
+            self._retire(executor)
+
+    def _retire(self, executor: ExecutorProcess) -> None:
+        self._retiring[executor] = False
+        self.start()
 
     def _end_replaced(self) -> None:
         """Ends the recycled executors whose successors are ready, once they have started the events they counted."""

@@ -200,6 +200,9 @@ class ExecutorProcess:
         """Returns whether this executor holds the event and has not started it."""
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
 
+    def is_async(self, event: InFlightEvent) -> bool:
+        return self.queues[event.delivery.queue].kind == WorkerKind.ASYNC
+
     def has_unstarted_counted(self) -> bool:
         """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
         unstarted = (event for place, event in self.events.items() if self._scoreboard.states[place] == SENT)

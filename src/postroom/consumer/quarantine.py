@@ -71,7 +71,12 @@ class Quarantine:
             self.open()  # the events that were running will run again, alone
         if executor.stopping and not executor.overdue:
             running = []  # we have ended it
-        guilty, groups = blame(running, list(executor.overdue))
+        # A worker that blocks the shared event loop makes the async events of other queues overdue too.
+        on_loop = [slot[0] for slot in running if executor.is_async(slot[0])]
+        if executor.overdue.isdisjoint(on_loop) or len({event.delivery.queue for event in on_loop}) == 1:
+            on_loop = []
+        guilty, groups = blame([slot for slot in running if slot[0] not in on_loop], list(executor.overdue))
+        groups += [[event] for event in on_loop]
         for event in guilty:
             self._settlement.crashed(event, how)
         fed = [queue for group in reversed(groups) for queue in self._settlement.wait_again(group, alone=True)]

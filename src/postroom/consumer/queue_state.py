@@ -11,7 +11,7 @@ from postroom.policy import prefetch
 from postroom.policy.failures import Failures
 from postroom.policy.unique import unique_key
 from postroom.policy.urgent import IN_A_ROW
-from postroom.queues.assign import WorkerKind
+from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
 from postroom.wire import headers as h
 
 from .in_flight import InFlightEvent
@@ -21,6 +21,7 @@ from .rate_limits import RateLimits
 MAX_RETRYING: Final = 1000  # ordered events that may await a retry, in addition to the prefetch
 MAX_PREFETCH_WITH_SUSPECTS: Final = 20
 SUSPECT_SECONDS: Final = 30.0
+LONG_EVENT: Final = 5.0  # seconds of mean run time from which a queue's events are long
 MAX_SUSPECTED: Final = 1000  # suspects that are remembered; the oldest are forgotten first
 
 
@@ -57,6 +58,7 @@ class QueueState:
         self.tally = prefetch.Tally(time.monotonic())
         self.failures = Failures()
         self.emptied: float | None = None  # the monotonic time at which the queue was last found empty
+        self._had_long_limit = False  # an event has come with a long time limit of its own
         self._waiting_since = 0.0
         self._urgent = 0  # the length of ``waiting`` up to and including its last urgent event
         self._in_a_row = 0  # consecutive urgent events up to there, including those that have started
@@ -77,6 +79,13 @@ class QueueState:
     def is_batch(self) -> bool:
         return self.declaration.kind == WorkerKind.BATCH
 
+    @property
+    def has_long_events(self) -> bool:
+        """Whether the queue's events take long, or have a time limit above the default."""
+        timeout = self.declaration.timeout
+        long_limit = self._had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
+        return long_limit or (self.tally.mean or 0.0) >= LONG_EVENT
+
     def order_of(self, event: InFlightEvent) -> KeyOrder | None:
         """Returns the queue's ``KeyOrder``, or None if the queue is unordered or the event has no key."""
         return self.order if h.KEY in event.delivery.message.headers else None
@@ -93,6 +102,8 @@ class QueueState:
         if not self.waiting:
             self._waiting_since = time.monotonic()
         headers = event.delivery.message.headers
+        if headers and (h.time_limits(headers, None)[0] or 0.0) > DEFAULT_TIMEOUT:
+            self._had_long_limit = True
         if headers and h.urgent(headers):
             self._add_urgent(event)
         else:

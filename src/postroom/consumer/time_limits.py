@@ -13,6 +13,7 @@ from typing import Final
 
 from postroom.brokers.base import InHandLimit
 from postroom.executor.protocol import STACKS, QueueDeclaration
+from postroom.queues.assign import WorkerKind
 
 from .executor_process import Busy, ExecutorProcess
 from .in_flight import InFlightEvent, InFlightState
@@ -44,8 +45,9 @@ class TimeLimits:
         self._kill_after = kill_after
         self._log = log
         self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
-        # By pid, for executors that run nothing: the oldest event, and for how many checks it has not started.
-        self._oldest: dict[int, tuple[InFlightEvent, int]] = {}
+        # By pid, for its threads and its loop if they run nothing: their oldest event, and for how many checks it has
+        # not started.
+        self._oldest: dict[tuple[int, bool], tuple[InFlightEvent, int]] = {}
         self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
 
     def enforce(self, executor: ExecutorProcess) -> None:
@@ -54,10 +56,13 @@ class TimeLimits:
         if self._stop_disconnected(executor):
             return
         running = executor.busy()
-        if self._stands_still(executor, bool(running)):
+        if self._stands_still(executor, running, False) | self._stands_still(executor, running, True):
             _log.warning("executor %d has events and has started none for 10 s: it is replaced", executor.pid)
-            executor.kill()
-            return
+            if running:
+                executor.end()
+            else:
+                executor.kill()
+                return
         over: list[Busy] = []
         neighbours = False
         for busy in running:
@@ -104,14 +109,17 @@ class TimeLimits:
             each.stop_at = math.inf  # this is logged once, however long the process takes to end
         return True
 
-    def _stands_still(self, executor: ExecutorProcess, busy: bool) -> bool:
-        """Returns whether the executor holds events but starts none, in which case no time limit applies. A signal
-        may have stopped the process, or a callback that a worker left behind may block its event loop."""
-        oldest = next(iter(executor.events.values()), None)
-        before, looks = self._oldest.pop(executor.pid, (None, 0))
-        if not busy and oldest is not None:
-            self._oldest[executor.pid] = (oldest, looks + 1 if oldest is before else 1)
-        return looks >= MAX_IDLE_CHECKS and oldest is before and not busy
+    def _stands_still(self, executor: ExecutorProcess, running: list[Busy], on_loop: bool) -> bool:
+        """Returns whether the executor's event loop, or else its threads, hold events but start none, in which case
+        no time limit applies. A signal may have stopped the process, or a callback may block the loop."""
+        before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
+        if any((busy.queue.kind == WorkerKind.ASYNC) == on_loop for busy in running):
+            return False
+        oldest = next((event for event in executor.events.values() if executor.is_async(event) == on_loop), None)
+        if oldest is not None and (oldest is not before or looks < MAX_IDLE_CHECKS):
+            self._oldest[executor.pid, on_loop] = (oldest, looks + 1 if oldest is before else 1)
+            return False
+        return oldest is not None
 
     def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
         """Kills the executor. If it also runs events that are within their limits, these first get ``kill_after``

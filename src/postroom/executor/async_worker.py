@@ -17,22 +17,40 @@ from .report import Report
 from .slot import Slot
 from .stack import of_task
 
+ENFORCE_INTERVAL = 0.25  # seconds
 _NOTHING_AROUND = contextlib.nullcontext()
 
 
 class Slots:
-    """The slots that the async workers of an executor share. Only the loop's thread takes and returns them."""
+    """The slots that the async workers of an executor share. Only the loop's thread takes and returns them.
 
-    def __init__(self, scoreboard: Scoreboard, *slots: Slot) -> None:
+    While any is taken, ``loop`` enforces their time limits too, because the main thread may be running a synchronous
+    worker that takes no signals."""
+
+    def __init__(self, scoreboard: Scoreboard, loop: asyncio.AbstractEventLoop | None, *slots: Slot) -> None:
         self._scoreboard = scoreboard
+        self._loop = loop
+        self._timer: asyncio.TimerHandle | None = None
         self.all = list(slots)
         self.free = list(slots)
 
     def take(self) -> Slot:
+        if self._timer is None:
+            self._enforce_later()
         if self.free:
             return self.free.pop()
         self.all.append(Slot(self._scoreboard))
         return self.all[-1]
+
+    def _enforce_later(self) -> None:
+        self._timer = None if self._loop is None else self._loop.call_later(ENFORCE_INTERVAL, self._enforce)
+
+    def _enforce(self) -> None:
+        self._timer = None
+        if len(self.free) < len(self.all):
+            self._enforce_later()
+            for slot in self.all:
+                slot.enforce()
 
 
 class WorkerTasks:
@@ -139,8 +157,8 @@ class LoopThread:
     """The event loop of all async workers of an executor. ``loop`` runs until ``finish``."""
 
     def __init__(self, scoreboard: Scoreboard) -> None:
-        self.slots = Slots(scoreboard)
         self.loop = asyncio.new_event_loop()
+        self.slots = Slots(scoreboard, self.loop)
         self._over = False
         self._thread = threading.Thread(target=self._run, name="postroom-async", daemon=True)
         self._thread.start()
@@ -165,7 +183,7 @@ def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
     """Consumes events of an async worker, one after the other, on the calling thread and an event loop of its own."""
     with asyncio.Runner() as own:
         loop = own.get_loop()
-        tasks = WorkerTasks(report, Slots(report.scoreboard, slot), loop)
+        tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop)
         tasks.put(items, 1)
         end = tasks.end()
         end.add_done_callback(lambda _: loop.stop())

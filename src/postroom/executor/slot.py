@@ -65,7 +65,7 @@ class Slot:
 
     def enforce(self) -> None:
         """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
-        Called on the main thread, by the signal's handler."""
+        Called on the main thread, by the signal's handler, and for an async worker also by its loop."""
         with self._lock:
             place, since = self._scoreboard.occupant(self._slot)
             if not self._armed or not place or isinstance(self._fired, EventCancelled):

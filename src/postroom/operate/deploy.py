@@ -6,6 +6,7 @@ import re
 import shlex
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec import Struct, structs
@@ -48,13 +49,15 @@ class Plan(Programs):
 
     ``name``: the beginning of all names, so that several applications can run on one server. ``user``: the owner of
     the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
-    their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events."""
+    their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
+    that size the consumer of the shared queues."""
 
     user: str
     shared: bool
     dedicated: list[str]
     outbox: bool
     live: bool
+    pool: list[str]
 
     def verb(self, *words: str) -> list[str]:
         """Returns the command line that runs ``postroom`` with these words."""
@@ -62,7 +65,7 @@ class Plan(Programs):
 
     def consumer(self, which: str) -> list[str]:
         """The command ``process_queue``. ``which``: the flag that selects queues."""
-        return [*self.command, "process_queue", *self.app, which]
+        return [*self.command, "process_queue", *self.app, which, *(self.pool if which == "--shared" else [])]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
@@ -87,7 +90,7 @@ class Plan(Programs):
         return any(Path(each).is_relative_to(folder) for each in needed for folder in folders)
 
 
-def plan(app: str, user: str | None = None, name: str | None = None) -> Plan:
+def plan(app: str, user: str | None = None, name: str | None = None, pool: Sequence[str] = ()) -> Plan:
     """Imports the application and reads its queues and settings. ``user``: the owner of the processes, by default the
     current one. ``name``: what names begin with after ``postroom-``; by default the namespace, or the name of the
     application: in Django of the folder with ``manage.py``.
@@ -126,6 +129,7 @@ def plan(app: str, user: str | None = None, name: str | None = None) -> Plan:
         dedicated=dedicated,
         outbox=any(source.used for source in sources()),
         live=current.live_secret is not None,
+        pool=list(pool),
     )
     for value in [*made.command, *made.app, made.directory, made.user, *made.environment.values(), *made.written]:
         if not value.isprintable() or '"' in value or "'" in value:

@@ -16,8 +16,9 @@ from .output import Output
 from .supervisor import Program, Supervisor
 
 
-async def run(app: str, grace: float, reload: bool, as_json: bool) -> None:
-    """Runs the application's workers and programs until a signal stops them.
+async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bool) -> None:
+    """Runs the application's workers and programs until a signal stops them. ``pool`` are the flags that size
+    the consumer.
 
     If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed.
     """
@@ -28,7 +29,7 @@ async def run(app: str, grace: float, reload: bool, as_json: bool) -> None:
         if not reload:
             raise DeclarationError(application.mistake)
         application = await _ask_after_save(app, application)
-    programs = _programs(app, application, grace, as_json)
+    programs = _programs(app, application, grace, pool, as_json)
     supervisor = Supervisor(programs, grace, Output([program.name for program in programs], as_json))
     if not reload:
         return await supervisor.run()
@@ -40,12 +41,12 @@ async def run(app: str, grace: float, reload: bool, as_json: bool) -> None:
         watching.cancel()
 
 
-def _programs(app: str, application: Application, grace: float, as_json: bool) -> list[Program]:
+def _programs(app: str, application: Application, grace: float, pool: list[str], as_json: bool) -> list[Program]:
     json = ["--json"] if as_json else []
     programs = []
     if application.workers:
         words = ["-m", "postroom", "process_queue", "--all", "--each", "--app", app, "--grace", f"{grace:g}"]
-        programs.append(Program(WORKERS, python(*words, *json), reloads=True))
+        programs.append(Program(WORKERS, python(*words, *pool, *json), reloads=True))
     if application.outbox:  # the relay needs only the settings, so it is not reloaded
         programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
     if application.live:  # nor is the live server
