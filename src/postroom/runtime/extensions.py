@@ -39,6 +39,7 @@ class Extensions:
         self._catalog = catalog
         self._by_module = {each.module: each for each in catalog if each.module is not None}
         self._loaded: dict[str, Extension] = {}
+        self._counted = 0, 0  # how many modules were imported, and how many of them trigger an extension
 
     def install(self, extension: Extension) -> None:
         """Adds an extension for all queues. For a worker that has started, it applies from the next event on."""
@@ -46,7 +47,10 @@ class Extensions:
 
     def version(self) -> int:
         """Returns a number that grows when an extension is installed, or triggered by the import of a module."""
-        return len(self.installed) + len(sys.modules.keys() & self._by_module)
+        modules, triggered = self._counted
+        if modules != len(sys.modules):  # this runs for each event, so the names are looked up only after an import
+            _, triggered = self._counted = len(sys.modules), len(sys.modules.keys() & self._by_module)
+        return len(self.installed) + triggered
 
     def select(
         self, hook: Callable[..., Any], names: Collection[str] = (), headers: Container[str | None] = ()
