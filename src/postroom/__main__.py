@@ -1,7 +1,22 @@
-"""``python -m postroom``, which is the same as the command ``postroom``."""
+"""The command ``postroom``, which is the same as ``python -m postroom``.
+
+Django's commands build on ``cli``, so ``cli`` gets the dashboard's server from here instead of importing it."""
 
 import sys
+from types import ModuleType
 
-from postroom.cli.main import main
+from postroom.cli import main as cli
 
-sys.exit(main())
+
+def main() -> int:
+    return cli.main(load_dashboard=_load_dashboard)
+
+
+def _load_dashboard() -> ModuleType:
+    from postroom.django.dashboard import alone  # it imports Django
+
+    return alone
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -3,7 +3,6 @@
 Prints the dashboard's URL with a new access token. A Django project serves the dashboard itself.
 """
 
-import importlib
 import signal
 import threading
 from typing import Any
@@ -34,7 +33,7 @@ def run(args: Any) -> None:
         )
     settings_for(args)
     try:
-        alone = importlib.import_module("postroom.django.dashboard.alone")
+        alone = args.load_dashboard()  # ``postroom.__main__`` provides it
     except ImportError as error:
         raise PostroomError(f"the dashboard needs Django: pip install 'postroom[django]' ({error})") from None
     token = alone.set_up()

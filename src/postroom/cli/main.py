@@ -22,8 +22,9 @@ from .errors import UsageError
 from .verbs import VERBS, typed
 
 
-def main(argv: list[str] | None = None) -> int:
-    """Runs the command ``argv``, by default that of this process, and returns its exit status.
+def main(argv: list[str] | None = None, **provided: object) -> int:
+    """Runs the command ``argv``, by default that of this process, and returns its exit status. ``provided`` is added
+    to the parsed arguments: it is what subcommands need from the packages above this one.
 
     0: done. 1: failed; one line on stderr says why and what to do. 2: wrong usage. 130: interrupted.
     """
@@ -51,7 +52,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = Parser(f"postroom {name}", description=(verb.__doc__ or "").replace("``", ""), allow_abbrev=False)
     add_common_arguments(parser)
     verb.add_arguments(parser)
-    parser.set_defaults(verb=name)
+    parser.set_defaults(verb=name, **provided)
     try:
         args = parser.parse_intermixed_args(words[1:])
     except SystemExit as parsed:
