@@ -19,6 +19,7 @@ from postroom.wire import headers as h
 from . import signals
 from .failure import Failure
 from .messages import Cancellation, message_for
+from .record import stored_in
 from .step_key import ID_PREFIX, step_key_of
 from .store import FlowStore
 
@@ -33,7 +34,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> 
     queue, event_id, database = request.queue, request.event_id, current().database
     if request.connection is None and (database is None or not database.in_transaction()):
         if not _may_have_flow(queue, event_id):
-            return _cancel_item(broker(), queue, event_id, proceed) if event_id.startswith(ID_PREFIX) else proceed()
+            return _cancel_in_broker(broker(), queue, event_id, proceed)
         return cancel(broker(), queue, event_id, request.running, proceed)
     # The cancellation takes effect at the commit, so a worker carries it out.
     answer = proceed()
@@ -50,12 +51,10 @@ def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Calla
         return proceed()
     row = results.one(event_id)
     if row is not None and row.state in NOT_ENDED:
-        store = FlowStore(queue, its)
-        stored = store.load(event_id)
-        return stored is not None and signals.cancel_now(store, event_id, running, stored)
+        return signals.cancel_now(FlowStore(queue, its), event_id, running, stored_in(row))
     if row is not None and (signals.has_flow(queue) or queue + SIGNALS_SUFFIX in its.queues()):
         return False  # the flow has ended, and an event that is left may still have to pass on its result
-    answer = _cancel_item(its, queue, event_id, proceed) if event_id.startswith(ID_PREFIX) else proceed()
+    answer = _cancel_in_broker(its, queue, event_id, proceed)
     if answer is not False and (row := results.one(event_id)) is not None and row.state in NOT_ENDED:
         # The flow has begun just now, and the broker may have deleted the event that it needs.
         signal = message_for(Cancellation(event_id, running, repeat=True))
@@ -64,9 +63,9 @@ def cancel(its: Broker, queue: str, event_id: str, running: bool, proceed: Calla
     return answer
 
 
-def _cancel_item(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
-    """Cancels the event of a step, and fails that step if the broker can say which one it is."""
-    found = its.find(queue, event_id)
+def _cancel_in_broker(its: Broker, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:
+    """Calls ``proceed``. If the event is a step, it also fails that step if the broker can say which one it is."""
+    found = its.find(queue, event_id) if event_id.startswith(ID_PREFIX) else None
     answer = proceed()
     if answer and found is not None and h.STEP in found.headers:
         key = step_key_of(event_id, found.headers)
