@@ -121,7 +121,6 @@ def _discard_output() -> None:
 
 def _escaped(error: UnicodeError) -> tuple[str, int]:
     """Replaces characters that cannot be encoded with JSON escapes, which keeps JSON output valid."""
-
     assert isinstance(error, UnicodeEncodeError)
     return json_escaped(error.object[error.start : error.end]), error.end
 
@@ -151,6 +150,5 @@ def _explain(topic: str) -> int:
 
 
 def _complain(sentence: str, status: int) -> int:
-
     print(f"postroom: {safe_lines(typed(sentence))}", file=sys.stderr)
     return status

@@ -20,7 +20,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.printable import safe
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
+from postroom.queues.queue import SIGNALS_SUFFIX, Queue
 from postroom.runtime import runtime
 from postroom.wire.message import Message, new_id
 
@@ -138,11 +138,6 @@ def counts(
     return {
         queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
     }
-
-
-def is_declared(queue: str) -> bool:
-    """Whether the application has declared a flow for this queue."""
-    return queue + STEPS_SUFFIX in registry.assignments()
 
 
 def signalled_by(queue: str) -> str:

@@ -8,6 +8,7 @@ from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, Figures, MissingQueue, is_stream
 from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.flows.signals import has_flow
 from postroom.outbox.database import Waiting
 from postroom.policy.checks import longest
 from postroom.policy.report import Running, WorkerReport, put_off, time_to_clear
@@ -105,7 +106,7 @@ def _of_broker(broker: Broker, queues: list[str], waits: dict[str, Waiting], age
 def with_flows(broker: Broker, listed: Listing) -> Listing:
     """Adds how many flows of each queue wait for their steps, or for a notification. They have no event, so they are
     in no other number of the queue. If they cannot be counted, that is logged."""
-    if broker.results is None and not any(flows.is_declared(state.queue) for state in listed.queues):
+    if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
         return listed  # the application's database may have no table for them
     try:
         found = flows.counts(broker, [state.queue for state in listed.queues], ["waiting"])

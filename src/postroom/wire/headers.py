@@ -65,10 +65,8 @@ def without_middle(text: str, limit: int) -> str:
 def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
     """Returns a header as an integer of at least 0, or ``default``. Other programs may write anything, so a value of
     the wrong type is treated as absent."""
-    value = headers.get(name)
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        return default
-    return max(0, int(value)) if abs(value) < 2**53 else default
+    value = moment(headers, name)
+    return default if value is None else max(0, int(value))
 
 
 def moment(headers: Mapping[str, Header], name: str) -> float | None:

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.flows.signals import notify_flow
+from postroom.extensions.flows.signals import has_flow, notify_flow
 from postroom.operate import dead, flow_details, flows
 from postroom.operate.flow_details import Details
 from postroom.operate.formatting import moment, span
@@ -150,7 +150,7 @@ def _in_words(its: Details) -> dict[str, Any]:
         "checkpoints": [step for step in its.steps if step.checkpoint and flow.state in flows.REWINDABLE],
         "event": event,
         "traceback": safe_lines(event.traceback.rstrip()) if event else "",
-        "may_notify": flow.notification and flows.is_declared(flow.queue),
+        "may_notify": flow.notification and has_flow(flow.queue),
         "may_cancel": not flow.cancelling
         and (flow.state in ("waiting", "sleeping") or (event is not None and event.state == "delayed")),
         # To look for an event that no consumer has can take long. So the page does not do that again and again.

@@ -79,8 +79,8 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
     if request.method == "POST":
         return _change(request, queue)
     snapshot, history = watch().snapshot.get(), watch().history
-    states = snapshot.listing.queues
-    state = next((each for each in states if each.queue == queue), None)
+    states = {each.queue: each for each in snapshot.listing.queues}
+    state = states.get(queue)
     problems = [problem for problem in snapshot.problems if problem.queue == queue]
     if state is None and not snapshot.away:
         raise Http404(f"there is no queue {queue!r}")
@@ -94,17 +94,11 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
             ("Last day", "in 15 minutes", chart(history.last_day(queue), CHART_HEIGHT)),
         ],
         "consumers": consumer_rows([state] if state else [], partial(may_see_payloads, request.user)),
-        "has_flow": any(each.queue == queue + STEPS_SUFFIX for each in states),
-        "flow_queue": _flow_queue(queue),
+        "has_flow": queue + STEPS_SUFFIX in states,
+        "flow_queue": signalled_by(queue) if signalled_by(queue) in states else "",
         "at": snapshot.at,
     }
     return answer(request, "queue", queue, context, queue)
-
-
-def _flow_queue(queue: str) -> str:
-    """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
-    name, listed = signalled_by(queue), watch().snapshot.get().listing.queues
-    return name if any(each.queue == name for each in listed) else ""
 
 
 def _change(request: HttpRequest, queue: str) -> HttpResponse:

@@ -266,12 +266,11 @@ class Execution:
             return []
         name, row = self._history.next_step(call)
         self._latest_operation = name
+        events = None
         if row is None:
             events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
             source = call.source(new_id(), items.queue.name if items.are_flows else "")
             row = journal.checkpoint(name, StepState.RESERVED, source.text(), msgspec.json.encode(count))
-        else:
-            events = None
         missing = [item for item in range(1, count + 1) if (name, item) not in self._history.rows]
         if (missing and self._cancels_next_step) or (self.is_cancelled and name == journal.record.cancelled_at):
             # This is recorded first, because a replay would take the cancelled children for ordinary failures.
@@ -316,6 +315,7 @@ class Execution:
         for each in names:
             check_name(each)
         name, row = self._history.next_wait(_wait_base(names), names)
+        what = " or ".join(map(repr, names))
         self._latest_operation, is_new = name, row is None
         if row is None or row.state == StepState.STARTED:
             first = min(filter(None, map(self._first_untaken, names)), key=lambda each: each.at, default=None)
@@ -331,10 +331,9 @@ class Execution:
                     self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(until))
                 self._check_cancelled(name)
                 awaited = {each: self._last_seen(each) for each in names}
-                self.journal.suspend(Suspension(name, 0, awaited, until), lambda: _awaited(names))
+                self.journal.suspend(Suspension(name, 0, awaited, until), lambda: f"the notification {what}")
         self._check_cancelled(name, is_over=True)
         if row.state == StepState.FAILED:  # a late notification is left for the next wait
-            what = " or ".join(map(repr, names))
             self._raise(TimeoutError(f"nobody has notified {self._flow} {self.journal.id} of {what} in time"))
         taken = taken_in(row)
         notification = self._first_untaken(names[0] if taken is None else taken.name)
@@ -460,7 +459,3 @@ def _wait_base(names: Sequence[str]) -> str:
 
 def _duration(seconds: float) -> str:
     return str(timedelta(seconds=round(seconds))).removesuffix(", 0:00:00")
-
-
-def _awaited(names: Sequence[str]) -> str:
-    return "the notification " + " or ".join(map(repr, names))

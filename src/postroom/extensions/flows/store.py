@@ -159,7 +159,8 @@ class FlowStore:
         """Stores an item's result unless it has one, and wakes the flow if no other item is missing. Returns whether
         it has stored it."""
         added = self.results.add_item(key.flow, Row(key.step, key.item, state, shape, body, time.time()), key.seed)
-        self.wake_if_complete(key)
+        if self._is_complete(key.flow, key.step, key.count):
+            self.wake_if_ready(key.flow)
         return added
 
     def fail_item(self, key: StepKey, failure: Failure) -> None:
@@ -170,10 +171,6 @@ class FlowStore:
             if step is not None and step.state == StepState.RESERVED:
                 return
         self.store_item(key, StepState.FAILED, "", msgspec.json.encode(failure))
-
-    def wake_if_complete(self, key: StepKey) -> None:
-        if self._is_complete(key.flow, key.step, key.count):
-            self.wake_if_ready(key.flow)
 
     def _is_complete(self, flow: str, step: str, count: int) -> bool:
         known = self.queue, flow, step

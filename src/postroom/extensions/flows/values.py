@@ -92,14 +92,9 @@ class ValueType:
     def encode(self, value: Any, max_bytes: int) -> tuple[bytes, str]:
         """Returns the JSON of a value and its shape. Raises WrongReply unless ``decode`` will accept them."""
         body = encoded(value, max_bytes)
-        if self._is_vague:
-            shape = shape_of(value)
-            if self.annotation is Any:
-                return body, "" if shape is None else msgspec.json.encode(shape).decode()
-        else:
-            shape = "SafeString" if shape_of(value if isinstance(value, str) else None) else None
+        shape = shape_of(value) if self._is_vague or isinstance(value, str) else None
         try:
-            decoded = self.decode(body, "")
+            decoded = value if self.annotation is Any else self.decode(body, "")
             if get_args(self.annotation) and mentions_pydantic(self.annotation):
                 _check_classes(value, decoded)
         except BadBody as error:

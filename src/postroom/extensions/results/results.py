@@ -248,8 +248,7 @@ class Results:
         self, event: str, state: FlowState | ResultState, source: str, body: bytes, kept: float = MAX_RETENTION
     ) -> None:
         """Writes the event's own row. All rows of the event expire after ``kept`` seconds."""
-        if not self._write_own(_SET_OWN, event, state, source, body, kept):
-            self.add(event, "", 0, state, source, body, kept)
+        self._write_own(_SET_OWN, event, state, source, body, kept)
 
     def swap_own(self, event: str, before: tuple[float, str] | None, row: Row, kept: float) -> bool:
         """Writes a flow's row if its time and source are those in ``before``, or if that is None and there is no row.
@@ -266,14 +265,14 @@ class Results:
 
     def set_buried(self, event: str, reason: bytes, died: float, kept: float) -> None:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
-        if not self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died):
-            self.add(event, "", 0, ResultState.BURIED, "", reason, kept)
+        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died)
 
     def _write_own(
-        self, statement: str, event: str, state: int, source: str, body: bytes, kept: float, *more: object
-    ) -> bool:
+        self, statement: str, event: str, state: IntEnum, source: str, body: bytes, kept: float, *more: object
+    ) -> None:
         now = time.time()
-        return bool(self._change(statement, state, source, body, now, now + kept, self._queue, event, *more))
+        if not self._change(statement, state, source, body, now, now + kept, self._queue, event, *more):
+            self.add(event, "", 0, state, source, body, kept)
 
     # Many events
 
