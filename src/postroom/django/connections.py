@@ -1,7 +1,8 @@
 """Manages database connections around each ``consume``, as Django does around each request.
 
 A database connection that is broken or older than CONN_MAX_AGE is closed before and after ``consume``, on the thread
-that uses it. If a transaction is open before ``consume``, it belongs to a test and stays as it is."""
+that uses it. If a transaction is open before ``consume``, it belongs to a test and stays as it is. With the
+default of CONN_MAX_AGE, ``idle_connections`` keeps what Django closes for a later event."""
 
 import asyncio
 import logging
@@ -17,6 +18,8 @@ from django.urls import set_script_prefix
 
 from postroom.queues.middleware import ConsumeMiddleware
 from postroom.wire.event import Event
+
+from . import idle_connections
 
 log = logging.getLogger("postroom")
 
@@ -41,6 +44,16 @@ def keep_caches() -> None:
     caches._connections = Local(thread_critical=True)  # type: ignore[attr-defined]
 
 
+def close_all() -> None:
+    """Closes the calling thread's database connections, the idle ones of this process, and Django's pools with their
+    threads. Call it before a fork. They all open again when they are needed."""
+    for each in connections.all(initialized_only=True):
+        close_or_warn(each.alias, each.close)
+        if each.alias in getattr(each, "_connection_pools", ()):
+            each.close_pool()  # type: ignore[attr-defined]
+    idle_connections.close_idle()
+
+
 def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Closes stale database connections before and after the worker. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
@@ -55,9 +68,9 @@ def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[No
         # A time limit interrupted the middleware, and Python now deletes the generator. Another event may be running.
         raise
     except BaseException:
-        _after(held)
+        _after(held, succeeded=False)
         raise
-    _after(held)
+    _after(held, succeeded=True)
 
 
 _idle: list[ThreadSensitiveContext] = []
@@ -70,11 +83,13 @@ def _around_async_worker() -> Iterator[None]:
     context = _idle.pop() if _idle else ThreadSensitiveContext()
     token = SyncToAsync.thread_sensitive_context.set(context)
     _on_thread_of(context, _before)
+    succeeded = False
     try:
         yield
+        succeeded = True
     finally:
         SyncToAsync.thread_sensitive_context.reset(token)
-        _on_thread_of(context, lambda: _after(frozenset()))
+        _on_thread_of(context, lambda: _after(frozenset(), succeeded))
         _idle.append(context)
 
 
@@ -93,14 +108,16 @@ def _before() -> frozenset[str]:
             held.add(each.alias)
         else:
             each.queries_log.clear()
+            idle_connections.prepare(each)
             close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
     return frozenset(held)
 
 
-def _after(held: frozenset[str]) -> None:
+def _after(held: frozenset[str], succeeded: bool) -> None:
     for each in connections.all(initialized_only=True):
         if each.alias in held:
             continue
+        idle_connections.release(each, succeeded)
         if not each.in_atomic_block:
             close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
             continue

@@ -1,0 +1,240 @@
+"""Keeps PostgreSQL connections between events, so that an event does not pay for a new one.
+
+Django still connects for each event and closes afterwards, so it sets the time zone and the role, and sends
+``connection_created``. Only the driver's ``connect`` is replaced: it returns an idle connection whose session has
+been reset, if there is one. A connection is closed whenever it is doubtful that the reset leaves nothing behind.
+
+A time limit can raise between any two bytecodes, so there are no locks here. A connection belongs to the thread that
+has removed it from ``_idle``.
+"""
+
+import atexit
+import os
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from django.db.backends.base.base import NO_DB_ALIAS
+from django.db.backends.signals import connection_created
+
+from postroom.threads import new_lock, sleep, start
+
+MAX_IDLE: Final = 3.0  # less than the five seconds for which DROP DATABASE waits
+MAX_AGE: Final = 60.0  # so that new defaults of a role, and new addresses of a server, take effect
+PING_AFTER: Final = 0.1  # idle seconds. A connection can break without a sign, as when the server's machine restarts
+MAX_UNWANTED: Final = 4  # idle connections to other databases that may stay when a new one is opened
+
+# What DISCARD ALL does not undo: the seed of random(), and that a custom setting such as app.tenant exists.
+_LASTING: Final = re.compile(r"""set(?:seed|_config\s*\((?!\s*'\w+')|\s+(?:session\s+|local\s+)?[\w"]+\.)""")
+
+
+class Reusable(Protocol):
+    """A connection of one driver. ``connection`` is the object that Django uses, or has used last."""
+
+    connection: Any
+
+    def reset(self, time_zone: str | None) -> bool:
+        """Ends the use of ``connection`` and resets its session. Returns False if it must be closed instead."""
+
+    def reopen(self, ping: bool) -> bool:
+        """Makes ``connection`` like a new one. Returns False if it is broken, or the reset has failed."""
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None: ...
+
+
+def prepare(database: Any) -> None:
+    """Makes this Django connection use idle connections from now on, unless it has a pool or is not PostgreSQL."""
+    if database.vendor != "postgresql" or "Database" in vars(database):
+        return
+    # A backend that closes in its own way may have a pool.
+    plain = type(database)._close.__module__ == "django.db.backends.postgresql.base"
+    if plain and not database.settings_dict["OPTIONS"].get("pool") and database.settings_dict["CONN_MAX_AGE"] == 0:
+        driver = _Driver(database.Database, database.alias)
+        database.execute_wrappers.insert(0, driver.watch)
+        database.Database = driver
+        connection_created.connect(_when_connected)
+
+
+def release(database: Any, succeeded: bool) -> None:
+    """Closes this Django connection and keeps the driver's, if that can be used again. Otherwise it stays open."""
+    driver = database.Database
+    if not isinstance(driver, _Driver) or (kept := driver.in_use) is None:
+        return
+    driver.in_use = None
+    if (
+        not succeeded  # the connection may be the cause, as after a failover
+        or kept.reusable.connection is not database.connection
+        or database.in_atomic_block
+        or database.settings_dict["CONN_MAX_AGE"] != 0
+        or database.errors_occurred
+        or kept.process != os.getpid()
+        or time.monotonic() >= kept.expires
+    ):
+        return
+    try:
+        database.connection = None
+        database.close()  # a backend such as that of django-tenants forgets what it has set
+        reset = kept.reusable.reset(database.timezone_name)
+    except BaseException:
+        kept.reusable.close()
+        raise
+    if not reset:
+        kept.reusable.close()
+        return
+    kept.since = time.monotonic()
+    _idle.append(kept)
+    if not _closing.locked():
+        try:
+            start(_close_when_due, "postroom-idle-connections")
+        except RuntimeError:
+            close_idle()
+
+
+def close_idle() -> None:
+    """Closes all idle connections of this process."""
+    for kept in _idle.copy():
+        _close(kept)
+
+
+class _Kept:
+    def __init__(self, reusable: Reusable, alias: str, parameters: dict[str, Any]) -> None:
+        self.reusable = reusable
+        self.alias = alias
+        self.parameters = parameters
+        self.process = os.getpid()
+        self.since = time.monotonic()
+        self.expires = self.since + MAX_AGE
+
+
+_idle: list[_Kept] = []
+"""The oldest first. The newest is used first, so that those that are not needed expire."""
+
+_closing = new_lock()
+"""Held by the thread that closes idle connections. It runs only while there are some."""
+
+
+class _Driver:
+    """Stands for the module psycopg or psycopg2 in one Django connection."""
+
+    def __init__(self, module: Any, alias: str) -> None:
+        self.in_use: _Kept | None = None
+        self._module = module
+        self._alias = alias
+        self._refused: dict[str, Any] | None = None  # the latest parameters whose connection cannot be reused
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
+
+    def connect(self, *arguments: Any, **parameters: Any) -> Any:
+        self.in_use = None
+        if arguments or parameters == self._refused:
+            return self._module.connect(*arguments, **parameters)
+        kept = _take(self._alias, parameters)
+        if kept is None:
+            connection = self._module.connect(**parameters)
+            reusable = _reusable(self._module, connection)
+            if reusable is None:
+                self._refused = parameters
+                return connection
+            kept = _Kept(reusable, self._alias, parameters)
+        self.in_use = kept
+        return kept.reusable.connection
+
+    def watch(self, execute: Callable[..., Any], sql: object, *arguments: Any) -> Any:
+        """Notices a statement whose effect would outlast the reset. It is one of Django's ``execute_wrappers``."""
+        if self.in_use is not None and _LASTING.search(str(sql).lower()):
+            self.in_use = None
+        return execute(sql, *arguments)
+
+
+def _take(alias: str, parameters: dict[str, Any]) -> _Kept | None:
+    """Returns an idle connection that works. If none has these parameters, it makes room for a new one."""
+    idle = _idle.copy()
+    kept = next((each for each in reversed(idle) if each.parameters == parameters and _claim(each)), None)
+    if kept is None:
+        # The parameters of an alias change with a tenant or a password.
+        outdated = [each for each in idle if each.alias == alias and each.parameters != parameters]
+        for each in outdated[:1] or idle[:-MAX_UNWANTED][:1]:
+            _close(each)
+        return None
+    works = False
+    try:
+        works = kept.reusable.reopen(ping=time.monotonic() - kept.since > PING_AFTER)
+    finally:
+        if not works:
+            kept.reusable.close()
+    return kept if works else None
+
+
+def _reusable(module: Any, connection: Any) -> Reusable | None:
+    """Returns None for a connection of an unknown class, and for one to a pooler such as PgBouncer. There a reset
+    might reach the session of another client."""
+    if module.__name__ == "psycopg":
+        from .reusable_psycopg import reusable
+    elif module.__name__ == "psycopg2":
+        from .reusable_psycopg2 import reusable
+    else:
+        return None
+    try:
+        its = reusable(connection)
+        return its if its is not None and _is_direct(connection) else None
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _is_direct(connection: Any) -> bool:
+    """A pooler tells its clients a process id of its own invention."""
+    before, connection.autocommit = connection.autocommit, True
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1 WHERE pg_catalog.pg_backend_pid() = %s", (connection.info.backend_pid,))
+        direct = cursor.fetchone() is not None
+    connection.autocommit = before
+    return direct
+
+
+def _claim(kept: _Kept) -> bool:
+    try:
+        _idle.remove(kept)
+    except ValueError:  # another thread was faster
+        return False
+    return True
+
+
+def _close(kept: _Kept) -> None:
+    if _claim(kept):
+        kept.reusable.close()
+
+
+def _close_when_due() -> None:
+    while _idle and _closing.acquire(blocking=False):  # or another thread does it already
+        try:
+            while _idle:
+                sleep(0.5)
+                for kept in _idle.copy():
+                    if time.monotonic() - kept.since >= MAX_IDLE:
+                        _close(kept)
+        finally:
+            _closing.release()
+
+
+def _when_connected(connection: Any, **kwargs: Any) -> None:
+    if connection.alias == NO_DB_ALIAS:  # a test runner copies or deletes a database, so nobody may be connected
+        close_idle()
+
+
+def _after_fork_in_child() -> None:
+    """Closes the parent's sockets without telling the server. The drivers never end another process's session."""
+    global _closing
+    _closing = new_lock()
+    while _idle:
+        with suppress(OSError):
+            os.close(_idle.pop().reusable.fileno())
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
+atexit.register(close_idle)

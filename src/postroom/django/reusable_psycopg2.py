@@ -1,0 +1,55 @@
+"""Reuses a connection of psycopg2. The next event gets the same object, so nothing else may still refer to it."""
+
+import select
+import sys
+from typing import Any
+
+import psycopg2
+
+
+def reusable(connection: Any) -> Any:
+    """Returns an ``idle_connections.Reusable`` for this new connection, or None."""
+    return _Reusable(connection) if type(connection) is psycopg2.extensions.connection else None
+
+
+class _Reusable:
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self._socket: int = connection.fileno()
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
+        self._cursor_factory = connection.cursor_factory
+
+    def reset(self, time_zone: str | None) -> bool:
+        """Waits for the reset, because this driver cannot send a statement without that."""
+        if sys.getrefcount(self.connection) > 2:  # ours and the argument. Each cursor has one too
+            return False
+        connection = self.connection
+        if connection.info.transaction_status != psycopg2.extensions.TRANSACTION_STATUS_IDLE:
+            return False
+        connection.notices, connection.notifies = [], []
+        try:
+            connection.reset()  # DISCARD ALL, and the driver's options for transactions
+        except psycopg2.Error:
+            return False
+        connection.notices, connection.notifies = [], []
+        connection.string_types.clear()
+        connection.binary_types.clear()
+        connection.cursor_factory = self._cursor_factory
+        return True
+
+    def reopen(self, ping: bool) -> bool:
+        if self._poll.poll(0):  # an idle session sends only its last words
+            return False
+        if ping:
+            try:
+                self.connection.reset()
+            except psycopg2.Error:
+                return False
+        return True
+
+    def fileno(self) -> int:
+        return self._socket
+
+    def close(self) -> None:
+        self.connection.close()

@@ -1,0 +1,169 @@
+"""Connections that are kept between events, in a real consumer and in projects with a pooler, a pool or tenants."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from testbed import pgbouncer
+from testbed.database import Database
+from testbed.drivers import named
+from testbed.pgbouncer import PgBouncer
+from testbed.postgres import Postgres
+from testbed.waiting import eventually
+from tests.django.test_project import Site
+
+pytestmark = [
+    pytest.mark.postgres,
+    pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True),
+]
+
+HEAD = """
+import os, sys, threading
+from contextlib import contextmanager
+import postroom.django.project
+from django.db import connection
+from postroom.django import idle_connections
+from postroom.django.connections import close_all, with_fresh_connections
+
+idle_connections.MAX_IDLE = idle_connections.MAX_AGE = 600.0  # for slow machines
+if connection.Database.__name__ == "psycopg":
+    from postroom.django import reusable_psycopg
+    reusable_psycopg.PATIENCE = 30.0
+
+def event():
+    return contextmanager(with_fresh_connections)("q", ())
+
+def ask(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0] if cursor.description else None
+"""
+
+
+def project(folder: Path, database: dict[str, object], settings: str = "") -> Site:
+    (folder / "its_settings.py").write_text(
+        f"from conf.settings import *\nDATABASES = {{'default': {database!r}}}\n{settings}"
+    )
+    site = Site(folder)
+    site.env |= {"PYTHONPATH": str(folder), "DJANGO_SETTINGS_MODULE": "its_settings"}
+    site.env["PROJECT_BROKER"] = f"sqlite:///{folder}/postroom.db"
+    return site
+
+
+def run(site: Site, script: str) -> list[str]:
+    ended = site.python("-c", HEAD + script)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout.split()
+
+
+def test_a_consumer_uses_one_connection_and_gives_it_back(
+    tmp_path: Path, database: Database, postgres_server: Postgres
+) -> None:
+    (tmp_path / "counting").mkdir()
+    (tmp_path / "counting/__init__.py").write_text("")
+    (tmp_path / "counting/workers.py").write_text(
+        """
+from django.db import connection
+from postroom import assign_queue
+
+@assign_queue("counted")
+def count(number: int) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO seen VALUES (pg_backend_pid(), current_setting('lock_timeout'))")
+        cursor.execute("SET lock_timeout = '7s'")
+"""
+    )
+    name = str(database.django["NAME"])
+    postgres_server.execute("CREATE TABLE seen (pid int, setting text)", name)
+    site = project(tmp_path, database.django, "INSTALLED_APPS += ['counting']")
+    site.manage("postroom", "publish", "counted", lines="".join(f"{json.dumps(each)}\n" for each in range(50)))
+    manage = str(Path(__file__).parent / "project/manage.py")
+    with site.running(sys.executable, manage, "process_queue", "--queue", "counted", cwd=tmp_path):
+        eventually(lambda: postgres_server.value("SELECT count(*) FROM seen WHERE setting = '0'", name) == 50)
+        assert postgres_server.value("SELECT count(DISTINCT pid) FROM seen", name) < 10
+        eventually(
+            lambda: postgres_server.value("SELECT count(*) FROM pg_stat_activity JOIN seen USING (pid)", name) == 0
+        )
+
+
+@pytest.mark.skipif(not pgbouncer.installed(), reason="PgBouncer is not installed")
+def test_behind_pgbouncer_a_session_is_not_reset(
+    tmp_path: Path, database: Database, postgres_server: Postgres
+) -> None:
+    """In transaction mode, the session may be in use by another client."""
+    with PgBouncer(postgres_server, "default_pool_size = 1") as bouncer:
+        site = project(tmp_path, {**database.django, "PORT": bouncer.port})
+        script = """
+ask("SET lock_timeout = '7s'")
+close_all()
+for _ in range(3):
+    with event():
+        print(ask("SHOW lock_timeout"))
+"""
+        assert run(site, script) == ["7s"] * 3
+
+
+@pytest.mark.skipif(not pgbouncer.installed(), reason="PgBouncer is not installed")
+def test_pgbouncer_in_session_mode_gets_its_session_back(
+    tmp_path: Path, database: Database, postgres_server: Postgres
+) -> None:
+    with PgBouncer(postgres_server, "pool_mode = session", "default_pool_size = 1") as bouncer:
+        site = project(tmp_path, {**database.django, "PORT": bouncer.port})
+        script = """
+for _ in range(3):
+    with event():
+        print(ask("SHOW lock_timeout"))
+        ask("SET lock_timeout = '7s'")
+    other = connection.copy()
+    other.cursor().execute("SELECT 1")
+    other.close()
+"""
+        assert run(site, script) == ["0"] * 3
+
+
+def test_each_event_has_the_schema_of_its_tenant(tmp_path: Path, database: Database) -> None:
+    settings = """
+SHARED_APPS = INSTALLED_APPS = [*INSTALLED_APPS, "django.contrib.contenttypes"]
+TENANT_LIMIT_SET_CALLS = True
+"""
+    site = project(tmp_path, {**database.django, "ENGINE": "django_tenants.postgresql_backend"}, settings)
+    script = """
+from django_tenants.utils import schema_context
+pids = set()
+for schema in ("ada", "ada", "bob", None):
+    with event():
+        if schema:
+            with schema_context(schema):
+                print(ask("SHOW search_path").replace(" ", ""))
+        else:
+            print(ask("SHOW search_path"))
+        pids.add(ask("SELECT pg_backend_pid()"))
+print(len(pids))
+"""
+    assert run(site, script) == ["ada,public", "ada,public", "bob,public", "public", "1"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
+def test_close_all_leaves_no_socket(tmp_path: Path, database: Database, options: dict[str, object]) -> None:
+    if options and named("postgres") != "psycopg":
+        pytest.skip("Django's pool needs psycopg 3")
+    script = """
+from testbed.waiting import eventually
+def sockets():
+    return sum(os.path.realpath(f"/proc/self/fd/{each}").count("socket:") for each in os.listdir("/proc/self/fd"))
+before = sockets()
+print(threading.active_count())
+for _ in range(2):
+    for _ in range(2):
+        with event():
+            ask("SELECT 1")
+    print(sockets() > before)
+    close_all()
+    eventually(lambda: sockets() == before)
+"""
+    site = project(tmp_path, {**database.django, "OPTIONS": options})
+    site.env["PYTHONPATH"] += f":{Path(__file__).parents[2]}"
+    assert run(site, script) == ["1", "True", "True"]
