@@ -32,7 +32,7 @@ class FreshConnections(ConsumeMiddleware):
         super().__init__(with_fresh_connections)
 
     def before_fork(self) -> None:
-        connections.close_all()
+        close_all()
 
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
