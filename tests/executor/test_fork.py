@@ -75,7 +75,8 @@ def test_the_application_is_imported_once_however_often_executors_die(stage):
         ("pair = socket.socketpair()", "leaves socket:"),
         ("cache = sqlite3.connect(folder() / 'cache.db')", "cache.db open"),
         ("child = subprocess.Popen(['sleep', '600'])", "starts a process"),
-        ("scratch = tempfile.TemporaryDirectory(dir=folder())", "a temporary folder"),
+        ("scratch = tempfile.TemporaryDirectory(dir=folder())", "a temporary file or folder"),
+        ("scratch = tempfile.mkdtemp(dir=folder())", "a temporary file or folder"),
         ("lock = multiprocessing.Lock()", "shared memory"),
     ],
 )
@@ -86,6 +87,48 @@ def test_an_application_that_cannot_be_forked_is_imported_by_each_executor(stage
     assert templates(consumer.pid) == []
     assert stage.log().count("each executor imports the application itself, because its import") == 1
     assert why in stage.log()
+
+
+def test_each_executor_has_its_own_lock_and_position_in_a_file(stage):
+    (stage.folder / "text").write_text("abc")
+    files = """
+import fcntl
+from tests.apps.acts import ACTS, gate
+lock, text = open(folder() / "lock", "w"), open(folder() / "text", "rb", buffering=0)
+text.read(1)
+def use_files(event):
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        note("refused")
+    note("read", n=text.read(1).decode())
+    gate(event)
+ACTS["gate"] = use_files
+"""
+    write(stage, files, processes=3)
+    start(stage)
+    occupy(stage, 3)
+    assert (len(stage.effects("import")), len(stage.effects("refused")), stage.ns("read")) == (1, 2, ["b"] * 3)
+
+
+@pytest.mark.parametrize(
+    "handler", ["RotatingFileHandler(log, maxBytes=40, backupCount=3)", "TimedRotatingFileHandler(log, when='S')"]
+)
+def test_a_rotating_log_keeps_its_lines_when_executors_are_replaced(stage, handler):
+    logs = f"""
+import logging.handlers
+from tests.apps.acts import ACTS
+log = folder() / "app.log"
+logging.getLogger("app").addHandler(logging.handlers.{handler})
+ACTS["ok"] = lambda event: logging.getLogger("app").warning("line %04d", event["n"])
+"""
+    write(stage, logs, processes="1, recycle_events=1")
+    start(stage)
+    stage.publish("jobs", {"n": 0}, {"do": "wait", "seconds": 1.1}, *({"n": n} for n in range(1, 12)))
+    stage.until(lambda: len(stage.ns()) == 13)
+    lines = [line for path in stage.folder.glob("app.log*") for line in path.read_text().splitlines()]
+    assert sorted(lines) == [f"line {n:04}" for n in range(12)]
+    assert len(stage.effects("import")) == 1
 
 
 def test_forking_can_be_turned_off(stage):

@@ -396,7 +396,7 @@ def test_a_unique_event_cannot_be_skipped_as_known() -> None:
     [
         ({"timeout": "10"}, "timeout is '10'; give seconds, such as 30, or None"),
         ({"concurrency": "4"}, "concurrency is '4'; give a whole number"),
-        ({"processes": None}, "processes is None; give a whole number"),
+        ({"processes": 1.5}, "processes is 1.5; give a whole number"),
         ({"prefetch": 1.5}, "prefetch is 1.5; give a whole number"),
         ({"batch_seconds": "1"}, "batch_seconds is '1'; give seconds"),
         ({"once": "yes"}, "once is 'yes'; give True or False"),

@@ -7,14 +7,14 @@ behind that belongs to one process.
 import ctypes
 import fcntl
 import gc
+import logging
 import os
 import socket
 import stat
 import sys
 import threading
 import time
-import weakref
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -27,6 +27,9 @@ TEMPLATE_NAME: Final = b"postroom-templ"
 _PROCESS: Final = Path("/proc/self")
 _STATELESS_DEVICES: Final = ("/dev/null", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/pts/")
 
+_logs: Final[dict[int, Path]] = {}
+"""The names that the files which are open for appending had at the import, by descriptor."""
+
 
 def obstacle(own: Container[int]) -> str:
     """Returns why this process cannot be forked safely, or "" if it can. ``own`` are Postroom's file descriptors."""
@@ -37,38 +40,78 @@ def obstacle(own: Container[int]) -> str:
     with suppress(ChildProcessError):
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return "its import starts a process"
-    for path in list((_PROCESS / "fd").iterdir()):
-        with suppress(FileNotFoundError):  # the descriptor by which the folder was listed
-            if int(path.name) > 2 and int(path.name) not in own and not _is_shareable(path):
-                return f"its import leaves {path.readlink()} open"
+    for fd, path, mode in _descriptors():
+        if fd not in own and not _is_harmless(fd, path, mode):
+            return f"its import leaves {path.readlink()} open"
     if _has_shared_memory():
         return "its import creates shared memory, as a lock of multiprocessing does"
-    if _has_temporary_folder():
-        return "its import creates a temporary folder, which the first executor to exit would delete"
+    if getattr(sys.modules.get("tempfile"), "_name_sequence", None) is not None:  # it has made up a name
+        return "its import creates a temporary file or folder, which each executor may expect to own"
     if _has_native_threads():
         return "its import starts a thread in a compiled library"
     return ""
 
 
-def _is_shareable(path: Path) -> bool:
-    """Returns whether several processes can use this descriptor, as they can a log file or a socket for statsd."""
-    fd, mode = int(path.name), path.stat().st_mode
+def _descriptors() -> Iterator[tuple[int, Path, int]]:
+    """Yields the number, path and mode of each open descriptor, except those of the standard streams' files."""
+    files = {}
+    for path in list((_PROCESS / "fd").iterdir()):
+        with suppress(FileNotFoundError):  # the descriptor by which the folder was listed
+            files[int(path.name)] = path, path.stat()
+    standard = [files[fd][1] for fd in (0, 1, 2) if fd in files]
+    for fd, (path, status) in files.items():
+        if not any(os.path.samestat(status, each) for each in standard):
+            yield fd, path, status.st_mode
+
+
+def _is_harmless(fd: int, path: Path, mode: int) -> bool:
+    """Returns whether copies can share this descriptor, such as a socket for statsd, or can open their own."""
     if stat.S_ISSOCK(mode):
         with socket.socket(fileno=os.dup(fd)) as its:
             return its.type == socket.SOCK_DGRAM
     if stat.S_ISCHR(mode):
         return str(path.readlink()).startswith(_STATELESS_DEVICES)
-    return fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
+    return _can_be_reopened(fd, mode)
+
+
+def _can_be_reopened(fd: int, mode: int) -> bool:
+    """A file that is both read and written, as by SQLite, has state in the process that uses it."""
+    return stat.S_ISREG(mode) and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDWR
+
+
+def _reopen_files() -> None:
+    """Gives this process its own position in each open file, and its own ``flock``. A log may have been rotated since
+    the import, so it is opened by its name."""
+    for fd, path, mode in _descriptors():
+        if _can_be_reopened(fd, mode):
+            flags = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            if flags & os.O_APPEND:
+                own = os.open(_logs.setdefault(fd, path.readlink()), flags | os.O_CREAT, stat.S_IMODE(mode))
+                os.lseek(own, 0, os.SEEK_END)
+            else:
+                own = os.open(path, flags)
+                os.lseek(own, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(own, fd, os.get_inheritable(fd))
+            os.close(own)
+
+
+def _renew_state() -> None:
+    """Recomputes what a new process would not share with an older one."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()  # Python does this only for its own generator
+    if (handlers := sys.modules.get("logging.handlers")) is not None:
+        for handler in (reference() for reference in list(getattr(logging, "_handlerList", ()))):
+            if isinstance(handler, handlers.TimedRotatingFileHandler):
+                # With a time that has passed, it would overwrite the file that another executor has rotated.
+                log = Path(handler.baseFilename)
+                handler.rolloverAt = handler.computeRollover(
+                    int(log.stat().st_mtime if log.exists() else time.time())
+                )
 
 
 def _has_shared_memory() -> bool:
     mappings = (line.split() for line in (_PROCESS / "maps").read_bytes().splitlines())
     return any(fields[1] == b"rw-s" for fields in mappings)
-
-
-def _has_temporary_folder() -> bool:
-    finalizers = list(getattr(weakref.finalize, "_registry", {}).values())
-    return any(getattr(each.func, "__module__", "") == "tempfile" for each in finalizers)
 
 
 def _has_native_threads() -> bool:
@@ -102,6 +145,7 @@ def fork(template: bool, foreground: bool) -> bool:
     parent = os.getpid()
     try:
         prctl(PR_SET_NAME, TEMPLATE_NAME if template else os.fsencode(Path(sys.executable).name))
+        _reopen_files()
         is_copy = os.fork() == 0
     except OSError:
         os._exit(1)
@@ -111,8 +155,7 @@ def fork(template: bool, foreground: bool) -> bool:
         os.setpgid(0, 0)
     while os.getppid() == parent:
         time.sleep(0.0002)
-    if (numpy_random := sys.modules.get("numpy.random")) is not None:
-        numpy_random.seed()  # Python does this only for its own generator
+    _renew_state()
     return True
 
 
