@@ -56,7 +56,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     its.publish("plain", {"n": "waits"})
     write_flows(its.broker)
     queues = ["--queue", "other", "--queue", "unhurried", "--queue", "threads"]
-    its.consumer(*queues, "--grace", "3600")  # the event hangs as long as these tests run
+    its.consumer(*queues, "--kill-after", "3600")  # the event hangs as long as these tests run
     its.until(lambda: len(its.dead("other")) == 2)
     yield its
     its.end()
