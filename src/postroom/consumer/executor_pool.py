@@ -421,7 +421,7 @@ class ExecutorPool:
 
     def _replace(self, executor: ExecutorProcess, how: str, idle: bool) -> None:
         if not executor.ready:
-            if not executor.stopping:
+            if not executor.stopping and executor.pid:  # if only the fork has failed, an import may succeed
                 self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
             self._failures += 1
             self._start_failed = True

@@ -147,7 +147,8 @@ def fork(template: bool, foreground: bool) -> bool:
         prctl(PR_SET_NAME, TEMPLATE_NAME if template else os.fsencode(Path(sys.executable).name))
         _reopen_files()
         is_copy = os.fork() == 0
-    except OSError:
+    except OSError as error:
+        os.write(2, f"postroom: cannot fork an executor: {error}\n".encode(errors="replace"))
         os._exit(1)
     if not is_copy:
         os._exit(0)
