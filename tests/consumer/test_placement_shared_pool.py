@@ -196,6 +196,13 @@ def test_no_process_runs_more_than_recycle_events(stage, flags, queue, most):
     assert len(stage.effects("import")) == 1
 
 
+def test_recycling_after_each_event_does_not_turn_threads_into_processes(stage):
+    stage.publish("once_each", *({"do": "wait", "seconds": 0.2, "n": n} for n in range(6)))
+    start(stage, ["once_each"], "--processes", "2", "--threads", "8")
+    stage.until(lambda: len(stage.ns()) == 6)
+    assert most_at_once(stage) <= 2
+
+
 def test_a_thousand_queues_do_not_need_a_thousand_threads(stage):
     consumer = stage.consumer("--all", app="tests.apps.thousand")
     for first in range(0, 200, 20):

@@ -150,6 +150,7 @@ def test_an_events_hard_timeout_does_not_wait_for_other_events(stage, do):
     stage.until(lambda: stage.ns() == ["neighbour"])
     assert stage.reasons("first").keys() == {late}
     assert "killed at its hard time limit" in stage.reasons("first")[late]
+    assert f"is killed because of first {late}; interrupted with it" in stage.log()
     assert {effect["attempt"] for effect in stage.effects("begin")} == {1}
 
 

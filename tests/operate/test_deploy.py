@@ -120,11 +120,10 @@ def test_only_a_dedicated_queue_changes_a_file_and_no_line_of_others(local: Proj
 
 
 @pytest.mark.parametrize("output", ["supervisor", "systemd"])
-def test_the_size_of_the_pool_goes_to_the_shared_consumer(local: Project, output: str) -> None:
-    assert (
-        local.ok("deploy", output, "--processes", "4", "--threads", "8").count("--shared --processes=4 --threads=8")
-        == 1
-    )
+def test_the_pool_and_the_grace_period_go_to_the_consumer(local: Project, output: str) -> None:
+    text = local.ok("deploy", output, "--processes", "4", "--threads", "8", "--grace", "3600")
+    assert text.count("--grace=3600 --shared --processes=4 --threads=8") == 1
+    assert set(re.findall(r"(?:stopwaitsecs|TimeoutStopSec)=(\d+)", text)) == {"3605"}
 
 
 def test_two_applications_on_one_server_share_no_name(local: Project) -> None:

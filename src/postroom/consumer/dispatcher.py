@@ -14,6 +14,9 @@ import heapq
 import math
 from collections.abc import Callable, Iterable
 from itertools import chain, count
+from operator import attrgetter
+
+from msgspec import Struct
 
 from postroom.queues.assign import WorkerKind
 
@@ -25,6 +28,17 @@ from .queue_state import QueueState
 
 Run = Callable[[ExecutorProcess, QueueState, list[InFlightEvent], int], None]
 """Sends events to an executor, with the number of slots that their queue then holds there."""
+
+
+class Offer(Struct, frozen=True):
+    """An executor has ``room`` for so many events of a queue, which then holds ``slots`` there. The offer with the
+    highest ``merit`` is taken: one with a new slot, then with the most free threads, then with the fewest events."""
+
+    executor: ExecutorProcess
+    room: int
+    slots: int
+    new_slots: int
+    merit: tuple[bool, int, int]
 
 
 class Dispatcher:
@@ -96,62 +110,65 @@ class Dispatcher:
         """Hands out the free threads one at a time. Then sends events ahead, unless another queue needs a thread."""
         turns = [self._rank(queue) for queue in queues] if self._free() else []
         heapq.heapify(turns)
-        blocked = set()  # these had a free thread, but none of their events may start now
+        blocked = set()  # these were offered a thread, but none of their events may start now
         while turns and self._free():
             queue = self._sharing[heapq.heappop(turns)[-1]]
-            sent = self._send(queue, 1)
-            if sent and queue.waiting:
-                heapq.heappush(turns, self._rank(queue))
-            elif sent is False:
+            offers = [offer for offer in self._offers(queue, most_new=1) if offer.new_slots]
+            if offers and not self._send(queue, offers):
                 blocked.add(queue)
+            elif offers and queue.waiting:
+                heapq.heappush(turns, self._rank(queue))
         waiting = [queue for queue in queues if queue.waiting and queue not in blocked]
         starved = [queue for queue in waiting if self.held(queue) < self.bounds[queue.name].total]
-        for queue in waiting if not starved else starved if len(starved) == 1 else ():
-            self._send_all(queue)
+        if len(starved) <= 1:  # a queue does not starve itself
+            for queue in starved or waiting:
+                self._send_all(queue)
 
     def _rank(self, queue: QueueState) -> tuple[int, float, int, str]:
         name = queue.name
         return self.held(queue), max(self._time[name], self._clock), self._turn[name], name
 
     def _send_all(self, queue: QueueState) -> None:
-        while queue.waiting and self._send(queue):
+        while queue.waiting and (offers := self._offers(queue)) and self._send(queue, offers):
             pass
 
-    def _send(self, queue: QueueState, new_slots: int | None = None) -> bool | None:
-        """Sends events to the best executor. With ``new_slots``, it takes up to so many more slots, and at least one.
-        Returns None if no executor has room, False if no event may start now, and True otherwise."""
+    def _offers(self, queue: QueueState, most_new: int | None = None) -> list[Offer]:
+        """Returns an offer for each executor that has room for events of the queue, with up to ``most_new`` slots."""
         name, bounds, sharing = queue.name, self.bounds[queue.name], queue.name in self._sharing
-        spare = min(bounds.total - self.held(queue), new_slots or bounds.total)
+        spare = min(bounds.total - self.held(queue), most_new or bounds.total)
         able = [executor for executor in self._members if executor.able]
         if sharing:
             spare = min(spare, self._free_for(queue))
         elif self._threads:  # async workers stay together
             able = able[: bounds.executors]
         offers = []
-        for number, executor in enumerate(able):
+        for executor in able:
             held, load = executor.slots.get(name, 0), executor.load[name]
             free = self._threads - self._busy(executor) if sharing else bounds.each
-            more = max(0, min(spare, bounds.each - held, free))
-            if more or (held and new_slots is None):
-                room = min(max(queue.room(load, held + more), more), executor.allowance(queue.declaration))
+            new = max(0, min(spare, bounds.each - held, free))
+            if held or new:
+                room = min(max(queue.room(load, held + new), new), executor.allowance(queue.declaration))
                 if room > 0:
-                    offers.append((more > 0, free, -load, number, room, held + more))
-        if not offers:
-            return None
-        *_, number, room, slots = max(offers)
+                    offers.append(Offer(executor, room, held + new, new, (new > 0, free, -load)))
+        return offers
+
+    def _send(self, queue: QueueState, offers: list[Offer]) -> bool:
+        """Sends events to the executor with the best offer. Returns False if none may start now."""
+        best = max(reversed(offers), key=attrgetter("merit"))  # the async workers are in the first executor
         # A few events are spread over the executors, so that none is idle while another has several.
-        events, due = queue.next(min(room, math.ceil(len(queue.waiting) / len(offers))), self._with_executors)
+        events, due = queue.next(min(best.room, math.ceil(len(queue.waiting) / len(offers))), self._with_executors)
         if not events:
             if due is not None:
                 self._later(queue, due)
             return False
-        if sharing:
-            self._clock = self._time[name] = max(self._time[name], self._clock)
-            self._turn[name] = next(self._turns)
-        self._run(able[number], queue, events, slots)
+        if queue.name in self._sharing:
+            self._clock = self._time[queue.name] = max(self._time[queue.name], self._clock)
+            self._turn[queue.name] = next(self._turns)
+        self._run(best.executor, queue, events, best.slots)
         return True
 
     def _with_executors(self, queue: QueueState) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
+        """Returns the queue's events that executors hold, and those of them that have not started."""
         running = self.running(queue)
         return running, filter(self._executors.has_not_started, running)
 
@@ -163,6 +180,7 @@ class Dispatcher:
         return self._capacity - sum(map(self._busy, self._members))
 
     def _free_for(self, queue: QueueState) -> int:
+        """Returns how many free threads the queue may take. Long events leave one to the queues with short ones."""
         queues = self._sharing
         if self._capacity == 1 or not queue.has_long_events or all(each.has_long_events for each in queues.values()):
             return self._free()

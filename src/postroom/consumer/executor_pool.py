@@ -41,7 +41,7 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
-STALLED: Final = 0.1  # seconds for which the events that were sent ahead may wait in an executor
+MAX_WAIT_AHEAD: Final = 0.1  # seconds for which the events that were sent ahead may wait in an executor
 
 
 class ExecutorPool:
@@ -74,7 +74,7 @@ class ExecutorPool:
         self._log = deliveries.log
         self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
-        self._retiring: dict[ExecutorProcess, bool] = {}  # members that are recycled, and if a fresh one is ready
+        self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
         self._dispatcher = self._dispatcher_for([])
         self._failures = 0
         self._start_failed = False
@@ -184,7 +184,7 @@ class ExecutorPool:
                 return
             case Declared():
                 if executor.process is not None and not self._start_failed and not self.stopping:
-                    self._executors.keep_copy(executor, message, self._template)
+                    self._executors.make_template(executor, message, self._template)
                 self._serve_in(executor)
             case Ready():
                 self._became_ready(executor)
@@ -320,7 +320,7 @@ class ExecutorPool:
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
         """Sends events to the executor, and checks time limits until no executor of the pool has events."""
         executor.run(queue.name, events, slots)
-        self._timers.at("look", CHECK_INTERVAL, self._check_executors)
+        self._timers.at("check", CHECK_INTERVAL, self._check_executors)
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)
 
@@ -330,7 +330,7 @@ class ExecutorPool:
         self._end_replaced()
         for executor in self._all_executors():
             if executor.ready and executor.events:
-                self._timers.at("look", CHECK_INTERVAL, self._check_executors)
+                self._timers.at("check", CHECK_INTERVAL, self._check_executors)
                 self._limits.enforce(executor)
                 if executor.stopping and self._size.threads and not executor.alone and executor not in self._retiring:
                     self._retire(executor)  # the pool's other threads need not wait for its end
@@ -347,21 +347,24 @@ class ExecutorPool:
                 running.setdefault(each.queue.name, {}).setdefault(executor, []).append(each.seconds)
         for queue in busy:
             if not queue.is_batch:
-                self._relieve(queue, running.get(queue.name, {}))
+                self._recall_if_slow(queue, running.get(queue.name, {}))
+                self._share_if_stalled(queue, running.get(queue.name, {}))
 
-    def _relieve(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
+    def _recall_if_slow(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
         """Takes back the events that were sent ahead if they turn out to be slow, so that they can run elsewhere in
-        the pool or make way for another queue. If all of the queue's slots stay busy, offers its events to other
-        consumers. ``running`` has the run times so far."""
+        the pool or make way for another queue. ``running`` has the run times so far."""
         total = self._dispatcher.bounds[queue.name].total
         for executor, seconds in running.items():
             slots = executor.slots[queue.name]
             ahead = executor.load[queue.name] - slots
             if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
-                mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > STALLED else 0.0)
-                if mean * ahead > STALLED:
+                mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
+                if mean * ahead > MAX_WAIT_AHEAD:
                     queue.mean = mean  # so that they are not sent ahead again
                     executor.send(Recall(queue.name))
+
+    def _share_if_stalled(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
+        """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
         everywhere = [each for seconds in running.values() for each in seconds]
         stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
         if stalled < prefetch.HELD_SECONDS:
@@ -398,7 +401,7 @@ class ExecutorPool:
         self.start()
 
     def _end_replaced(self) -> None:
-        """Ends the recycled executors whose successors are ready, once they have started the events they counted."""
+        """Ends the retiring executors whose successors are ready. Each first starts its last ``recycle_events``."""
         for executor, replaced in self._retiring.items():
             if replaced and not executor.stopping and not executor.has_unstarted_counted():
                 executor.end()

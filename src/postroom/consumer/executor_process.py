@@ -113,7 +113,7 @@ class ExecutorProcess:
         self.pid = 0  # unknown until a forked executor has sent it
         self.status: int | None = None  # the exit status
         self.process: subprocess.Popen[bytes] | None = None  # None if it is forked
-        self._killed = False
+        self.killed = False
         loop.add_reader(self._sock, self.read)
 
     def spawn(self, start: Start) -> None:
@@ -329,7 +329,7 @@ class ExecutorProcess:
                 self._on_message(self, message)
                 continue
             self.pid = message.pid
-            if self._killed:
+            if self.killed:
                 self.kill()
         return True
 
@@ -355,7 +355,7 @@ class ExecutorProcess:
 
     def kill(self) -> None:
         """Kills the executor, and its whole process group if it leads one."""
-        self._killed = True
+        self.killed = True
         if not self.pid or self.status is not None:
             return
         with contextlib.suppress(ProcessLookupError):

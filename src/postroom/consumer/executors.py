@@ -30,7 +30,7 @@ class Updated(DeclarationError):
 
 
 class Template:
-    """Holds the template for one version of the code, once ``Executors.keep_copy`` has made it."""
+    """Holds the template for one version of the code, once ``Executors.make_template`` has made it."""
 
     def __init__(self) -> None:
         self.process: ExecutorProcess | None = None
@@ -67,16 +67,17 @@ class Executors:
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
 
     def start(self, template: Template | None = None, serves: bool = True, alone: bool = False) -> ExecutorProcess:
-        """Starts an executor: by a fork if there is a template, and otherwise as a new process."""
+        """Starts an executor: by a fork if there is a template, and otherwise as a new process. For ``serves`` and
+        ``alone``, see ``ExecutorProcess``."""
         executor = self._add(serves, alone)
         parent = None if template is None else template.process
         if parent is None or not self._fork(executor, parent, is_template=False):
             executor.spawn(self._start)
         return executor
 
-    def keep_copy(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
-        """Makes a copy of the executor the template, unless that exists. The executor must not have been told yet
-        what to serve."""
+    def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
+        """Forks the executor into a template, unless there is one or forking is unsafe. The executor must not yet
+        have been told what to serve."""
         if not self._start.forks or (template.process is not None and template.process.status is None):
             return
         obstacle = declared.fork_obstacle

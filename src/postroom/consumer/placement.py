@@ -88,7 +88,7 @@ class Placement:
         # A single executor is not worth the memory of a template, until it has to be replaced.
         recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
         if recycles or sum(size.processes for _, size in groups) > 1:
-            self._executors.keep_copy(first, declared, template)
+            self._executors.make_template(first, declared, template)
         pools[0].start(first)
         for pool in pools[1:]:
             pool.start()

@@ -43,15 +43,19 @@ class PoolSize(Struct, frozen=True):
             # Each executor has one instance of a class, which need not be thread-safe.
             each = self.threads if queue.kind == WorkerKind.FUNCTION else 1
             total = each * self.processes
-        each = min(each, self.threads)
+        # A recycled executor lives until its events are done, so each of them would otherwise cost a process.
+        each = min(each, self.threads, queue.recycle_events or each)
         return Bounds(min(total, self.processes), each, min(total, each * self.processes))
 
     def fitted(self, queues: Sequence[QueueDeclaration]) -> "PoolSize":
         """Returns this size without the processes that these queues could never use."""
-        threads = sum(self.bounds(queue).total for queue in queues if queue.kind != WorkerKind.ASYNC)
+        usable = sum(self.bounds(queue).total for queue in queues if queue.kind != WorkerKind.ASYNC)
         loops = max((self.bounds(queue).executors for queue in queues if queue.kind == WorkerKind.ASYNC), default=0)
-        processes = min(self.processes, max(threads, loops))
-        return PoolSize(processes, self.threads if threads else (self.threads or 1) * self.processes // processes)
+        processes = min(self.processes, max(usable, loops))
+        if usable or self.threads is None:
+            return PoolSize(processes, self.threads)
+        # Async workers use no threads, but the pool's number of them is their default concurrency.
+        return PoolSize(processes, self.threads * self.processes // processes)
 
 
 def cores(root: Path = Path("/")) -> int:

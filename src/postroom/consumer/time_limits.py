@@ -15,6 +15,7 @@ from postroom.brokers.base import InHandLimit
 from postroom.executor.protocol import STACKS, QueueDeclaration
 from postroom.queues.assign import WorkerKind
 
+from .choice import in_short
 from .executor_process import Busy, ExecutorProcess
 from .in_flight import InFlightEvent, InFlightState
 from .log import Log, name
@@ -129,6 +130,10 @@ class TimeLimits:
         executor.end()
         strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
         if strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
+            others = [name(busy.event.delivery) for busy in executor.busy() if busy.event not in executor.overdue]
+            if others and not executor.killed:
+                text = "executor %d is killed because of %s; interrupted with it, and to run again: %s"
+                _log.warning(text, executor.pid, name(over[0].event.delivery), in_short(others))
             executor.kill()
         elif not was_stopping:
             _log.warning("executor %d is over its hard limit; it ends when its other events are done", executor.pid)

@@ -270,11 +270,14 @@ def _started(inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog) 
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:
-    """Starts a worker. A class with a start or a stop may use objects that are bound to one thread. So it gets a
-    thread of its own, unless all workers run on the main thread."""
+    """Starts a worker. A class with ``__init__``, ``start`` or ``stop`` may use objects that are bound to one
+    thread. So it gets a thread of its own, unless all workers run on the main thread."""
     target = assignment.target
-    hooks = ("__init__", "start", "stop") if isinstance(target, type) and threads != 1 else ()
-    if all(getattr(target, hook) in (getattr(Worker, hook), getattr(BatchWorker, hook)) for hook in hooks):
+    has_hooks = isinstance(target, type) and any(
+        getattr(target, hook) not in (getattr(Worker, hook), getattr(BatchWorker, hook))
+        for hook in ("__init__", "start", "stop")
+    )
+    if threads == 1 or not has_hooks:
         return QueueRunner(assignment), None
     thread = OwnThread(f"postroom-{assignment.queue.name}")
     return thread.call(partial(QueueRunner, assignment)), thread

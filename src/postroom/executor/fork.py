@@ -45,7 +45,7 @@ def obstacle(own: Container[int]) -> str:
             return f"its import leaves {path.readlink()} open"
     if _has_shared_memory():
         return "its import creates shared memory, as a lock of multiprocessing does"
-    if getattr(sys.modules.get("tempfile"), "_name_sequence", None) is not None:  # it has made up a name
+    if getattr(sys.modules.get("tempfile"), "_name_sequence", None) is not None:  # set at its first use
         return "its import creates a temporary file or folder, which each executor may expect to own"
     if _has_native_threads():
         return "its import starts a thread in a compiled library"
@@ -115,8 +115,8 @@ def _has_shared_memory() -> bool:
 
 
 def _has_native_threads() -> bool:
-    """Returns whether other threads outlast a fork. Libraries that support forking, such as NumPy's OpenBLAS, stop
-    theirs just before one."""
+    """Returns whether other threads outlast a trial fork. Libraries that support forking, such as NumPy's OpenBLAS,
+    stop theirs just before one."""
 
     def others() -> bool:
         return len(list((_PROCESS / "task").iterdir())) > 1

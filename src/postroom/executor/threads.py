@@ -16,7 +16,7 @@ from .slot import Slot
 from .worker_log import Running
 
 KEPT_THREADS: Final = 64
-"""Unless the number of threads is limited, a thread stays with its queue until the executor has this many."""
+"""Without a limit on threads, a queue takes over another's idle thread only once the executor has this many."""
 
 Job = Item | list[Item]
 """An event, or a batch."""
@@ -54,8 +54,9 @@ class ThreadPool:
         return self.threads[-1]
 
     def acquire(self, queue: "QueueThreads") -> WorkerThread | None:
-        """Returns a thread for the queue, or None if it gets the next one that is released. A worker may have created
-        objects that are bound to a thread, so it prefers one on which it has run before."""
+        """Returns a thread for the queue. If all are busy, returns None, and ``release`` hands the queue one later.
+
+        A worker may have created objects that are bound to a thread, so it prefers one on which it has run before."""
         thread = next((thread for thread, last in reversed(self._idle.items()) if last is queue), None)
         if thread is None and self._idle and self._started >= (self._limit or KEPT_THREADS):
             thread = next(iter(self._idle))

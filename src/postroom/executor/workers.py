@@ -65,7 +65,7 @@ class Workers:
             threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
 
     def run(self, inbox: Iterator[Any]) -> None:
-        """Consumes the consumer's events until it says to stop, and waits for those that are running."""
+        """Runs the events that arrive until it is told to stop, and then waits for those that are running."""
         if self._main is None:
             exit_on_error(self._read, inbox)
         else:

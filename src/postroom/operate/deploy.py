@@ -1,6 +1,7 @@
 """``postroom deploy``: the files for supervisord, systemd, cron, Nagios and Prometheus."""
 
 import getpass
+import math
 import os
 import re
 import shlex
@@ -22,8 +23,9 @@ from postroom.url import masked
 from .import_application import load
 from .run_checks import LATE
 
-STOP_TIMEOUT = 13
-"""Seconds until a process that does not stop is killed: the default ``--grace`` of ``process_queue``, and 5 more."""
+DEFAULT_GRACE = 8.0
+STOP_MARGIN = 5
+"""Seconds after the grace period until a process that does not stop is killed."""
 
 
 class Programs(Struct, kw_only=True):
@@ -50,7 +52,7 @@ class Plan(Programs):
     ``name``: the beginning of all names, so that several applications can run on one server. ``user``: the owner of
     the processes. ``shared``: whether there are queues that share a process. ``dedicated``: the queues that have
     their own. ``outbox``: whether there is one. ``live``: whether browsers receive live events. ``pool``: the flags
-    that size the consumer of the shared queues."""
+    that size the consumer of the shared queues. ``grace``: the grace period of all consumers."""
 
     user: str
     shared: bool
@@ -58,6 +60,11 @@ class Plan(Programs):
     outbox: bool
     live: bool
     pool: list[str]
+    grace: float
+
+    @property
+    def stop_timeout(self) -> int:
+        return math.ceil(self.grace) + STOP_MARGIN
 
     def verb(self, *words: str) -> list[str]:
         """Returns the command line that runs ``postroom`` with these words."""
@@ -65,7 +72,8 @@ class Plan(Programs):
 
     def consumer(self, which: str) -> list[str]:
         """The command ``process_queue``. ``which``: the flag that selects queues."""
-        return [*self.command, "process_queue", *self.app, which, *(self.pool if which == "--shared" else [])]
+        grace = [] if self.grace == DEFAULT_GRACE else [f"--grace={self.grace:g}"]
+        return [*self.command, "process_queue", *self.app, *grace, which, *(self.pool if which == "--shared" else [])]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""
@@ -90,7 +98,9 @@ class Plan(Programs):
         return any(Path(each).is_relative_to(folder) for each in needed for folder in folders)
 
 
-def plan(app: str, user: str | None = None, name: str | None = None, pool: Sequence[str] = ()) -> Plan:
+def plan(
+    app: str, user: str | None = None, name: str | None = None, pool: Sequence[str] = (), grace: float = DEFAULT_GRACE
+) -> Plan:
     """Imports the application and reads its queues and settings. ``user``: the owner of the processes, by default the
     current one. ``name``: what names begin with after ``postroom-``; by default the namespace, or the name of the
     application: in Django of the folder with ``manage.py``.
@@ -130,6 +140,7 @@ def plan(app: str, user: str | None = None, name: str | None = None, pool: Seque
         outbox=any(source.used for source in sources()),
         live=current.live_secret is not None,
         pool=list(pool),
+        grace=grace,
     )
     for value in [*made.command, *made.app, made.directory, made.user, *made.environment.values(), *made.written]:
         if not value.isprintable() or '"' in value or "'" in value:
@@ -203,7 +214,7 @@ autorestart=true
 startsecs=3
 startretries=60
 stopsignal=TERM
-stopwaitsecs={STOP_TIMEOUT}
+stopwaitsecs={plan.stop_timeout}
 killasgroup=true
 redirect_stderr=true
 stdout_logfile=/var/log/supervisor/{name}.log
@@ -280,7 +291,7 @@ StartLimitIntervalSec=0
 [Service]
 {more}Restart=always
 RestartSec=2
-TimeoutStopSec={STOP_TIMEOUT}
+TimeoutStopSec={plan.stop_timeout}
 ExecStart={command}
 User={plan.user}
 WorkingDirectory={_literal(plan.directory)}

@@ -218,8 +218,8 @@ def _time_limits(
     for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
         if value is not None:
             limits[header] = _seconds(name, value, queue)
-            if not limits[header]:
-                raise PostroomError(f"{name} {value!r} for queue {queue.name!r}: give more than 0 seconds, or None")
+            if not limits[header] or value is True:
+                raise PostroomError(f"{name} {value!r} for queue {queue.name!r}: give more than 0 seconds")
     if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
         raise PostroomError(
             f"hard_timeout {hard!r} for queue {queue.name!r} is shorter than timeout {soft!r}: give at least as much"
