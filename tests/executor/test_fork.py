@@ -122,10 +122,13 @@ log = folder() / "app.log"
 logging.getLogger("app").addHandler(logging.handlers.{handler})
 ACTS["ok"] = lambda event: logging.getLogger("app").warning("line %04d", event["n"])
 """
-    write(stage, logs, processes="1, recycle_events=1")
+    write(stage, logs, processes="1, recycle_events=1000")
     start(stage)
-    stage.publish("jobs", {"n": 0}, {"do": "wait", "seconds": 1.1}, *({"n": n} for n in range(1, 12)))
-    stage.until(lambda: len(stage.ns()) == 13)
+    for first in range(0, 12, 4):
+        stage.publish("jobs", {"n": first}, {"do": "wait", "seconds": 0 if first else 1.1})
+        stage.publish("jobs", *({"n": n} for n in range(first + 1, first + 4)))
+        stage.until(lambda: stage.empty("jobs"))
+        crash(stage)
     lines = [line for path in stage.folder.glob("app.log*") for line in path.read_text().splitlines()]
     assert sorted(lines) == [f"line {n:04}" for n in range(12)]
     assert len(stage.effects("import")) == 1
