@@ -81,6 +81,7 @@ def release(database: Any, succeeded: bool) -> None:
         reset = kept.reusable.reset(database.timezone_name)
     except BaseException:
         kept.reusable.close()
+        database.close()
         raise
     if not reset:
         kept.reusable.close()

@@ -1,10 +1,12 @@
 """With the default of CONN_MAX_AGE, events share a PostgreSQL connection, but nothing of its session."""
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -258,6 +260,33 @@ def test_what_no_reset_undoes_does_not_reach_the_next_event(action: Any) -> None
             do(action)
     with event():
         assert state() == new
+
+
+def test_wherever_a_time_limit_strikes() -> None:
+    """At each line that takes or resets a connection, in turn."""
+    files = ("/django/idle_connections.py", "/reusable_psycopg.py", "/reusable_psycopg2.py")
+    left = strike = 0
+
+    def trace(frame: FrameType, kind: str, argument: object) -> Any:
+        nonlocal left
+        left -= kind == "line"
+        if kind == "line" and left == 0:
+            raise TimeLimitReached
+        return trace if frame.f_code.co_filename.endswith(files) else None
+
+    while left <= 0:
+        left = strike = strike + 1
+        backend()
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            with suppress(TimeLimitReached), event():
+                ask("SET lock_timeout = '7s'")
+        finally:
+            sys.settrace(before)
+        with event():
+            assert ask("SHOW lock_timeout") == "0", strike
+    assert strike > 50
 
 
 def test_what_an_event_has_kept_is_closed() -> None:
