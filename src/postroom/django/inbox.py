@@ -54,6 +54,9 @@ _POSTGRESQL: Final = (
     f"INSERT {_INTO} SELECT %s, event, (SELECT {NOW['postgresql']}), %s"  # noqa: S608 - one time for all rows
     " FROM unnest(string_to_array(%s, ' ')) AS event"
 )
+# For one event, this is quicker to plan.
+_POSTGRESQL_ROW: Final = f"(%s, %s, {NOW['postgresql']}, %s)"
+_POSTGRESQL_ONE: Final = f"INSERT {_INTO} VALUES {_POSTGRESQL_ROW}, {_POSTGRESQL_ROW} ON CONFLICT DO NOTHING"  # noqa: S608
 _SQLITE: Final = f"INSERT OR IGNORE {_INTO} SELECT %s, value, {NOW['sqlite']}, %s FROM json_each(%s)"  # noqa: S608
 _MYSQL: Final = f"INSERT IGNORE {_INTO} VALUES "  # noqa: S608
 _ROW: Final = f"(%s, %s, {NOW['mysql']}, %s)"
@@ -183,7 +186,9 @@ class Inbox:
         keys = sorted(places)
         rows = [*keys, run]
         with database.cursor() as cursor:
-            if database.vendor == "postgresql":
+            if database.vendor == "postgresql" and len(keys) == 1:
+                cursor.execute(_POSTGRESQL_ONE, (self._queue, keys[0], run, self._queue, run, run))
+            elif database.vendor == "postgresql":
                 statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
                 cursor.execute(statement, (self._queue, run, " ".join(rows)))
             elif database.vendor == "sqlite":
