@@ -8,6 +8,7 @@ from traceback import format_exception
 from typing import Any
 
 from django.core.exceptions import SuspiciousOperation
+from django.db import connections, router
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -18,6 +19,15 @@ MOST_TRACEBACK = 16_384
 
 _SAME = ("id", "backend", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
 """What a result and its row call the same."""
+
+# These run for every task. The ORM would take longer to build them than the database takes to run them.
+_CHANGING = ("status", "data", "started_at", "last_attempted_at", "finished_at", "expires_at")
+_UPDATE = f"UPDATE postroom_task_result SET {', '.join(f'{name} = %s' for name in _CHANGING)} WHERE id = %s"  # noqa: S608
+_FIRST_START = (
+    f"{_UPDATE} AND backend = %s AND queue_name = %s AND task = %s AND priority = %s AND data = %s"
+    " AND status = 'READY' AND started_at IS NULL"
+    " RETURNING enqueued_at, set_config('synchronous_commit', 'off', true)"
+)
 
 
 def task_at(path: str) -> Any:
@@ -66,24 +76,68 @@ def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None
     latest change."""
     if keep <= 0:
         return
-    now, task = timezone.now(), result.task
-    data = {
-        "args": result.args,
-        "kwargs": result.kwargs,
-        "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
-        "worker_ids": result.worker_ids,
-        "return_value": result._return_value,  # type: ignore[attr-defined]
-    }
+    changing = _changing(result, keep)
+    if not new:
+        database = connections[router.db_for_write(StoredResult)]
+        with database.cursor() as cursor:
+            cursor.execute(_UPDATE, [*_for_database(database, changing), result.id])
+            if cursor.rowcount:
+                return
+    task = result.task
     StoredResult(
-        **{name: getattr(result, name) for name in _SAME},
+        id=result.id,
+        backend=result.backend,
+        enqueued_at=result.enqueued_at,
         queue_name=task.queue_name,
         task=task.module_path,
         priority=task.priority,
         run_after=task.run_after,
-        status=str(result.status),
-        data=json.dumps(data),
-        expires_at=max(now, task.run_after or now) + timedelta(seconds=keep),
+        **dict(zip(_CHANGING, changing, strict=True)),
     ).save(force_insert=new)
+
+
+def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
+    """Stores a running result without reading its row first, and gives it the row's ``enqueued_at``. Returns False
+    and stores nothing if the row is not as ``enqueue`` has left it, or the database is not PostgreSQL.
+
+    The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
+    and its event is still in the queue."""
+    database = connections[router.db_for_write(StoredResult)]
+    # In a transaction, the setting would apply to what the task writes too.
+    if database.vendor != "postgresql" or not database.get_autocommit():
+        return False
+    task = result.task
+    enqueued: list[Any] = [result.id, result.backend, task.queue_name, task.module_path, task.priority]
+    with database.cursor() as cursor:
+        cursor.execute(_FIRST_START, [*_changing(result, keep), *enqueued, _data(result, [])])
+        row = cursor.fetchone()
+    if row is not None:
+        change(result, enqueued_at=row[0])
+    return row is not None
+
+
+def _changing(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:
+    """Returns the values of the columns in ``_CHANGING``."""
+    now = timezone.now()
+    expires_at = max(now, result.task.run_after or now) + timedelta(seconds=keep)
+    times = (result.started_at, result.last_attempted_at, result.finished_at, expires_at)
+    return [str(result.status), _data(result, result.worker_ids), *times]
+
+
+def _data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
+    data = {
+        "args": result.args,
+        "kwargs": result.kwargs,
+        "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
+        "worker_ids": worker_ids,
+        "return_value": result._return_value,  # type: ignore[attr-defined]
+    }
+    return json.dumps(data)
+
+
+def _for_database(database: Any, values: list[Any]) -> list[Any]:
+    adapt = database.ops.adapt_datetimefield_value
+    return [adapt(value) if isinstance(value, datetime) else value for value in values]
 
 
 def load(row: StoredResult) -> "TaskResult[Any, Any]":

@@ -30,7 +30,7 @@ from .backend import OF_WORKERS
 from .calls import TaskCall
 from .models import StoredResult
 from .queues import TaskQueue, task_queues
-from .results import change, check_arguments, delete_old, error_of, load, new_result, save, task_at
+from .results import change, check_arguments, delete_old, error_of, load, new_result, save, save_first_start, task_at
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +48,8 @@ class TaskWorker(Worker[TaskCall]):
         task_queue = task_queues[meta.queue]
         if task_queue.backend.keep > 0:
             self._delete_old()
-        result = _stored(meta, task_queue) or _new(event, meta, task_queue)
-        _begin(result, meta.attempt, task_queue)
+        result = _started(event, meta, task_queue)
+        task_started.send_robust(type(task_queue.backend), task_result=result)
         try:
             returned = _call(result)
         except BaseException as error:
@@ -74,6 +74,18 @@ def _check_known(event: TaskCall) -> None:
         raise NeedsNewerCode(f"{event.task} cannot run here: {type(error).__name__}: {error}") from error
 
 
+def _started(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
+    """Stores that the task is running, and returns its result. Raises Drop if it has succeeded already."""
+    keep = task_queue.backend.keep
+    if keep > 0 and meta.attempt == 1:
+        result = _running(_new(event, meta, task_queue), meta.attempt)
+        if save_first_start(result, keep):
+            return result
+    result = _running(_stored(meta, task_queue) or _new(event, meta, task_queue), meta.attempt)
+    save(result, keep)
+    return result
+
+
 def _stored(meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None":
     """Raises Drop if the task has succeeded already."""
     row = StoredResult._default_manager.filter(pk=meta.id).first() if task_queue.backend.keep > 0 else None
@@ -85,7 +97,8 @@ def _stored(meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any] | None"
 
 
 def _new(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any, Any]":
-    """A result for a task without a row: none are kept, it has expired, or another program published the task."""
+    """Returns the result that the event describes. A task has no row if none are kept, it has expired, or another
+    program published the task."""
     backend = task_queue.backend.alias
     task = task_at(event.task).using(
         priority=event.priority, queue_name=task_queue.name, run_after=event.run_after, backend=backend
@@ -96,9 +109,9 @@ def _new(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any
     return result
 
 
-def _begin(result: "TaskResult[Any, Any]", attempt: int, task_queue: TaskQueue) -> None:
-    """Django counts attempts by their workers. An attempt that did not count is replaced, and a requeued dead letter
-    begins again."""
+def _running(result: "TaskResult[Any, Any]", attempt: int) -> "TaskResult[Any, Any]":
+    """Marks the result as running. Django counts attempts by their workers. An attempt that did not count is
+    replaced, and a requeued dead letter begins again."""
     now = timezone.now()
     earlier = [*result.worker_ids, *[""] * attempt][: attempt - 1]
     change(
@@ -110,8 +123,7 @@ def _begin(result: "TaskResult[Any, Any]", attempt: int, task_queue: TaskQueue) 
         worker_ids=[*earlier, f"{socket.gethostname()}:{os.getpid()}"],
         errors=result.errors[: attempt - 1],
     )
-    save(result, task_queue.backend.keep)
-    task_started.send_robust(type(task_queue.backend), task_result=result)
+    return result
 
 
 def _call(result: "TaskResult[Any, Any]") -> Any:

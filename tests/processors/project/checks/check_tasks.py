@@ -1,12 +1,14 @@
 """Django's tasks, in queues in memory."""
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import OperationalError, transaction
+from django.db import OperationalError, connection, transaction
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone, translation
 from site_ import tasks  # type: ignore[import-not-found]
 
@@ -61,6 +63,62 @@ def test_a_result_is_stored(postroom: Any, told: list[tuple[str, str]]) -> None:
     assert (result.status, result.return_value, result.attempts, result.errors) == (SUCCESSFUL, 3, 1, [])
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
     assert told == [("enqueued", "READY"), ("started", "RUNNING"), ("finished", "SUCCESSFUL")]
+
+
+@pytest.mark.databases("sqlite", "postgres", "mariadb")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_each_state_is_stored_as_the_signals_tell_it(postroom: Any, settings: Any, use_tz: bool) -> None:
+    """Outside a transaction, where the first start takes a shorter way on PostgreSQL."""
+    settings.USE_TZ = use_tz
+    seen = []
+
+    def compare(task_result: Any, **more: Any) -> None:
+        stored = task_result.task.get_result(task_result.id)
+        seen.append((str(stored.status), stored.attempts, stored == task_result))
+
+    for signal in (task_started, task_finished):
+        signal.connect(compare)
+    result = tasks.fail_once.enqueue()
+    postroom.drain(raises=False)
+    for signal in (task_started, task_finished):
+        signal.disconnect(compare)
+    assert seen == [("RUNNING", 1, True), ("RUNNING", 2, True), ("SUCCESSFUL", 2, True)]
+    assert tasks.fail_once.get_result(result.id).enqueued_at == result.enqueued_at
+
+
+@pytest.mark.databases("postgres")
+@pytest.mark.django_db(transaction=True)
+def test_a_task_costs_two_statements_and_succeeds_once(postroom: Any) -> None:
+    result = tasks.add.enqueue(2)
+    with CaptureQueriesContext(connection) as queries:
+        postroom.drain()
+    assert [each["sql"].split()[0] for each in queries if result.id in each["sql"]] == ["UPDATE", "UPDATE"]
+    result.refresh()
+    before = result.finished_at
+    queue_json_publish("tasks.default", {"task": tasks.add.module_path, "args": [2]}, event_id=result.id)
+    postroom.drain()
+    result.refresh()
+    assert (result.status, result.return_value, result.finished_at) == (SUCCESSFUL, 2, before)
+
+
+@pytest.mark.databases("postgres")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("around", [nullcontext, transaction.atomic])
+def test_what_a_task_writes_waits_for_the_disk(postroom: Any, around: Any) -> None:
+    seen = []
+
+    def look(**more: Any) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW synchronous_commit")
+            seen.append(cursor.fetchone()[0])
+
+    task_started.connect(look)
+    tasks.add.enqueue(1)
+    with around():
+        postroom.drain()
+    task_started.disconnect(look)
+    assert seen == ["on"]
 
 
 def test_async_code_and_async_tasks(postroom: Any) -> None:
