@@ -139,7 +139,7 @@ class Fault(Entry):
 
 
 class Trouble(Entry):
-    """A process ended by itself, did not stop properly, or did not get back to work."""
+    """A process ended by itself, did not stop properly, did not get back to work, or reused a dirty session."""
 
     node: str
     what: str

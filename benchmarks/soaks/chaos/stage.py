@@ -137,6 +137,8 @@ class Stage(ExitStack):
             url, database = "", {**database, "PORT": self.links[node].port}
         elif self.links:
             url = url.replace(f":{self._first_port}/", f":{self.links[node].port}/")
+        if self.plan.seed % 2:  # Django's default, with which Postroom keeps connections and resets them
+            database = {**database, "CONN_MAX_AGE": 0}
         return {
             "DJANGO_SETTINGS_MODULE": f"{APP}.settings",
             "POSTROOM_BROKER": url,

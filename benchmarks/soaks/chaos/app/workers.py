@@ -6,7 +6,9 @@ import threading
 import time
 from collections.abc import Iterator
 
-from benchmarks.soaks.chaos.history import Alive, Began, result_of, write
+from django.db import connection
+
+from benchmarks.soaks.chaos.history import Alive, Began, Trouble, result_of, write
 from postroom import Bury, Event, around_consume, assign_queue, current_event
 
 from . import flows  # noqa: F401 - it declares the flows
@@ -43,8 +45,19 @@ def work(job: Job) -> str:
             raise Bury("as planned")
         if event.attempt <= job.failures:
             raise PlannedError(f"attempt {event.attempt}")
+    check_session()
     Effect.objects.create(run=running.run, event=event.id)
     return result_of(event.id)
+
+
+def check_session() -> None:
+    """Leaves a setting in the session, and reports one that an earlier event has left."""
+    if connection.vendor != "postgresql" or connection.settings_dict["CONN_MAX_AGE"] or NODE in PLAN.pooled:
+        return
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting('lock_timeout'), set_config('lock_timeout', '1h', false)")
+        if cursor.fetchone()[0] == "1h":
+            write(Trouble(time.monotonic(), NODE, f"gave {current_event().id} the session of an earlier event"))
 
 
 for workload in PLAN.workloads:
