@@ -88,6 +88,32 @@ def count(number: int) -> None:
         )
 
 
+def test_a_time_limit_cancels_the_running_statement(
+    tmp_path: Path, database: Database, postgres_server: Postgres
+) -> None:
+    (tmp_path / "sleeping").mkdir()
+    (tmp_path / "sleeping/__init__.py").write_text("")
+    (tmp_path / "sleeping/workers.py").write_text(
+        """
+from django.db import connection, transaction
+from postroom import Queue, assign_queue
+
+@assign_queue(Queue("slept", int, backoff=0.01, max_attempts=50), timeout=1)
+def sleep(number: int) -> None:
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE locked")
+        cursor.execute("SELECT nextval('sleeps'), pg_sleep(600)")
+"""
+    )
+    name = str(database.django["NAME"])
+    postgres_server.execute("CREATE TABLE locked (n int); CREATE SEQUENCE sleeps", name)
+    site = project(tmp_path, database.django, "INSTALLED_APPS += ['sleeping']")
+    site.manage("postroom", "publish", "slept", "1")
+    manage = str(Path(__file__).parent / "project/manage.py")
+    with site.running(sys.executable, manage, "process_queue", "--queue", "slept", "--grace", "2", cwd=tmp_path):
+        eventually(lambda: postgres_server.value("SELECT last_value FROM sleeps", name) >= 2)
+
+
 @pytest.mark.skipif(not pgbouncer.installed(), reason="PgBouncer is not installed")
 def test_behind_pgbouncer_a_session_is_not_reset(
     tmp_path: Path, database: Database, postgres_server: Postgres

@@ -25,9 +25,9 @@ def test_about_one_second_of_work_is_held(mean: float | None, slots: int, expect
 
 
 @pytest.mark.parametrize(
-    ("mean", "most"), [(None, 0), (60.0, 0), (0.021, 0), (0.02, 1), (0.001, 20), (0.0001, 200), (0.0, 500)]
+    ("mean", "most"), [(None, 0), (60.0, 0), (0.051, 0), (0.05, 1), (0.001, 50), (0.0002, 250), (0.0, 500)]
 )
-def test_twenty_milliseconds_are_handed_ahead(mean: float | None, most: int) -> None:
+def test_fifty_milliseconds_are_handed_ahead(mean: float | None, most: int) -> None:
     assert ahead(mean) == most
 
 

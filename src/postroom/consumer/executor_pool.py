@@ -41,7 +41,7 @@ from .timers import Timers
 log = logging.getLogger("postroom")
 
 CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
-MAX_WAIT_AHEAD: Final = 0.1  # seconds for which the events that were sent ahead may wait in an executor
+MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
 
 
 class ExecutorPool:

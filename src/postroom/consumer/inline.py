@@ -170,7 +170,12 @@ class InlineConsumer:
 
     def start(self, queue: str) -> Report:
         """Starts the queue's worker. Exceptions from its setup propagate."""
-        report = Report(self.runner_for(queue), self._scoreboard, self._messages.append, errors=self._errors)
+        report = Report(
+            self.runner_for(queue),
+            self._scoreboard,
+            lambda *outcomes: self._messages.extend(outcomes),
+            errors=self._errors,
+        )
         self.reports[queue] = report
         return report
 

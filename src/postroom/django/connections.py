@@ -7,21 +7,27 @@ default of CONN_MAX_AGE, ``idle_connections`` keeps what Django closes for a lat
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, Final
 
 from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.conf import settings
 from django.core.cache import caches
 from django.db import Error, connections
+from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.queues.middleware import ConsumeMiddleware
+from postroom.queues.signals import EventCancelled, TimeLimitReached
+from postroom.runtime.extension import Handler
 from postroom.wire.event import Event
 
 from . import idle_connections
 
 log = logging.getLogger("postroom")
+
+_RUNS_A_STATEMENT: Final = 1  # libpq's PQTRANS_ACTIVE
 
 
 class FreshConnections(ConsumeMiddleware):
@@ -31,11 +37,33 @@ class FreshConnections(ConsumeMiddleware):
     def __init__(self) -> None:
         super().__init__(with_fresh_connections)
 
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        connection_created.connect(_when_connected)
+        return super().wrap(queue, handler)
+
     def before_fork(self) -> None:
         close_all()
 
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
+
+
+def _when_connected(connection: Any, **kwargs: Any) -> None:
+    if connection.vendor == "postgresql" and _cancel_if_interrupted not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _cancel_if_interrupted)
+
+
+def _cancel_if_interrupted(execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
+    """Cancels the running statement when its worker is interrupted. PostgreSQL would go on with it, and keep its
+    locks, even after the connection is closed. This is one of Django's ``execute_wrappers``."""
+    try:
+        return execute(sql, params, many, context)
+    except (TimeLimitReached, EventCancelled):
+        database = context["connection"]
+        if database.connection is not None and database.connection.info.transaction_status == _RUNS_A_STATEMENT:
+            with suppress(database.Database.Error):
+                database.connection.cancel()
+        raise
 
 
 def keep_caches() -> None:

@@ -251,15 +251,15 @@ class Frames:
         return messages
 
 
-def sender(sock: socket.socket) -> Callable[[Up], None]:
-    """Returns a thread-safe function that sends a message to the consumer, and blocks if the consumer reads slowly.
+def sender(sock: socket.socket) -> Callable[..., None]:
+    """Returns a thread-safe function that sends messages to the consumer, and blocks if the consumer reads slowly.
     It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
     lock, pid = threading.Lock(), os.getpid()
 
-    def send(message: Up) -> None:
+    def send(*messages: Up) -> None:
         if os.getpid() != pid:
             os._exit(0)
-        data = frame(message)
+        data = b"".join(map(frame, messages))
         with lock:
             try:
                 sock.sendall(data)

@@ -6,14 +6,17 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Final
+
+from postroom.policy.prefetch import AHEAD_SECONDS
 
 from .failure import Recalled
 from .protocol import FINISHED, Done, GaveBack, Item, Scoreboard
 from .runner import QueueRunner
 
 MAX_BUFFERED: Final = 100  # events that are reported in one message
-SLOW_EVENT: Final = 0.005  # seconds of run time from which an outcome is sent at once
+SLOW_EVENT: Final = 0.005  # seconds of run time from which an event is reported with its own time
+MAX_BUFFERED_SECONDS: Final = AHEAD_SECONDS / 2  # of run time; so the next events arrive before these have run out
 FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
 
 
@@ -30,7 +33,7 @@ class Report:
         self,
         runner: QueueRunner,
         scoreboard: Scoreboard,
-        send: Callable[[Any], None],
+        send: Callable[..., None],
         waiting: "SimpleQueue[None] | None" = None,
         measures_memory: bool = False,
         errors: dict[int, BaseException] | None = None,
@@ -44,6 +47,8 @@ class Report:
         self._lock = threading.Lock()
         self._places: list[int] = []
         self._seconds = 0.0
+        self._unsent: list[Done] = []  # these precede ``_places``
+        self._buffered_seconds = 0.0  # of both
 
     def settle(
         self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
@@ -63,21 +68,23 @@ class Report:
         elif reply is not None:
             with self._lock:
                 self._flush()
-                self._send_done([place], seconds, reply)
+                self._send(self._outcome([place], seconds, reply))
         else:
             self.scoreboard.states[place] = FINISHED
             self.done([place], seconds, idle)
 
     def done(self, places: list[int], seconds: float, idle: bool) -> None:
-        """Reports successes that are already marked on the scoreboard. They are sent at once if they took over 5 ms
-        or no other event waits (``idle``), and are otherwise buffered."""
-        slow = seconds >= SLOW_EVENT
+        """Reports successes that are already marked on the scoreboard. They are buffered unless no other event waits
+        (``idle``), because the broker acknowledges several events at the cost of one."""
         with self._lock:
-            if slow:  # alone, so that the log can say how long it took
-                self._flush()
-            self._places += places
-            self._seconds += seconds
-            if slow or idle or len(self._places) >= MAX_BUFFERED:
+            if seconds >= SLOW_EVENT:  # alone, so that the log can say how long it took
+                self._close_group()
+                self._unsent.append(self._outcome(places, seconds))
+            else:
+                self._places += places
+                self._seconds += seconds
+            self._buffered_seconds += seconds
+            if idle or self._buffered_seconds >= MAX_BUFFERED_SECONDS or len(self._places) >= MAX_BUFFERED:
                 self._flush()
             elif self.waiting.empty():
                 self.waiting.put(None)
@@ -87,12 +94,18 @@ class Report:
             self._flush()
 
     def _flush(self) -> None:
+        self._close_group()
+        if self._unsent:
+            unsent, self._unsent, self._buffered_seconds = self._unsent, [], 0.0
+            self._send(*unsent)
+
+    def _close_group(self) -> None:
         if self._places:
-            self._send_done(self._places, self._seconds)
+            self._unsent.append(self._outcome(self._places, self._seconds))
             self._places, self._seconds = [], 0.0
 
-    def _send_done(self, places: list[int], seconds: float, reply: bytes | None = None) -> None:
-        self._send(Done(self.runner.name, places, seconds, peak() if self.measures_memory else 0, reply))
+    def _outcome(self, places: list[int], seconds: float, reply: bytes | None = None) -> Done:
+        return Done(self.runner.name, places, seconds, peak() if self.measures_memory else 0, reply)
 
 
 def peak() -> int:

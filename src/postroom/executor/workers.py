@@ -12,7 +12,7 @@ from postroom.queues.assign import WorkerKind
 from postroom.wire import event
 
 from .own_thread import OwnThread, exit_on_error
-from .protocol import GaveBack, GetStacks, Progressed, Recall, Scoreboard, Stacks, Stop, Up, Work
+from .protocol import GaveBack, GetStacks, Progressed, Recall, Scoreboard, Stacks, Stop, Work
 from .report import FLUSH_INTERVAL, Report
 from .runner import QueueRunner
 from .slot import Slot
@@ -33,7 +33,7 @@ class Workers:
     even a system call."""
 
     def __init__(
-        self, started: list[Started], threads: int | None, scoreboard: Scoreboard, send: Callable[[Up], None]
+        self, started: list[Started], threads: int | None, scoreboard: Scoreboard, send: Callable[..., None]
     ) -> None:
         self._started = started
         self._main = OwnThread(None) if threads == 1 else None

@@ -6,7 +6,7 @@ import math
 from msgspec import Struct
 
 HELD_SECONDS = 1.0
-AHEAD_SECONDS = 0.02
+AHEAD_SECONDS = 0.05
 MAX_HELD = 500
 MAX_AHEAD = 500
 HALF_LIFE = 15.0
@@ -25,7 +25,7 @@ def held(mean: float | None, slots: int) -> int:
 
 
 def ahead(mean: float | None) -> int:
-    """Returns how many events an executor gets beyond its slots: about 20 ms of work. So the executor never waits for
+    """Returns how many events an executor gets beyond its slots: about 50 ms of work. So the executor never waits for
     the consumer, and few events wait behind a slow one."""
     if mean is None:
         return 0

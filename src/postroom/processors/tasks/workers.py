@@ -18,7 +18,6 @@ from postroom import (
     NeedsNewerCode,
     Retry,
     RetryRule,
-    Worker,
     assign_queue,
     current_event,
     on_buried,
@@ -35,34 +34,32 @@ from .results import change, check_arguments, delete_old, error_of, load, new_re
 log = logging.getLogger(__name__)
 
 
-class TaskWorker(Worker[TaskCall]):
-    """Between two attempts a task is READY. After the last one it is FAILED."""
+_delete_old = hourly(delete_old)
 
-    def start(self) -> None:
-        self._delete_old = hourly(delete_old)
 
-    def consume(self, event: TaskCall) -> None:
-        """Raises what the task raised, so that it is tried again."""
-        _check_known(event)
-        meta = current_event()
-        task_queue = task_queues[meta.queue]
-        if task_queue.backend.keep > 0:
-            self._delete_old()
-        result = _started(event, meta, task_queue)
-        task_started.send_robust(type(task_queue.backend), task_result=result)
-        try:
-            returned = _call(result)
-        except BaseException as error:
-            _fail(result, error, meta.attempt, task_queue)
-            raise
-        change(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
-        save(result, task_queue.backend.keep)
-        task_finished.send_robust(type(task_queue.backend), task_result=result)
+def run_task(event: TaskCall) -> None:
+    """Runs a task, and raises what it raised, so that it is tried again. Between two attempts a task is READY. After
+    the last one it is FAILED."""
+    _check_known(event)
+    meta = current_event()
+    task_queue = task_queues[meta.queue]
+    if task_queue.backend.keep > 0:
+        _delete_old()
+    result = _started(event, meta, task_queue)
+    task_started.send_robust(type(task_queue.backend), task_result=result)
+    try:
+        returned = _call(result)
+    except BaseException as error:
+        _fail(result, error, meta.attempt, task_queue)
+        raise
+    change(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
+    save(result, task_queue.backend.keep)
+    task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
 for _each in task_queues.values():
     _options = {name: value for name, value in _each.backend.options.items() if name in OF_WORKERS}
-    assign_queue(_each.queue, retry_rules=_each.backend.retry_rules(), **_options)(TaskWorker)
+    assign_queue(_each.queue, retry_rules=_each.backend.retry_rules(), **_options)(run_task)
 
 
 def _check_known(event: TaskCall) -> None:

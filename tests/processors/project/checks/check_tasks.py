@@ -13,6 +13,7 @@ from django.utils import timezone, translation
 from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import NeedsNewerCode, RetryRule, queue_json_publish
+from postroom.processors.hourly import hourly
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
     InvalidTask,
@@ -24,6 +25,7 @@ from postroom.processors.tasks.api import (
     task_started,
 )
 from postroom.processors.tasks.models import StoredResult
+from postroom.processors.tasks.results import delete_old
 
 READY, RUNNING, FAILED, SUCCESSFUL = (
     TaskResultStatus.READY,
@@ -241,7 +243,7 @@ def test_no_results_if_none_are_wanted(postroom: Any, told: list[tuple[str, str]
         result.refresh()
 
 
-def test_old_results_are_deleted(postroom: Any) -> None:
+def test_old_results_are_deleted(postroom: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     old, delayed = tasks.add.enqueue(1), tasks.add.using(run_after=timezone.now() + timedelta(days=30)).enqueue(2)
     assert StoredResult._default_manager.get(pk=delayed.id).expires_at > timezone.now() + timedelta(days=36)
     StoredResult._default_manager.filter(pk=old.id).update(expires_at=timezone.now())
@@ -249,6 +251,7 @@ def test_old_results_are_deleted(postroom: Any) -> None:
     assert tasks.add.get_result(old.id).return_value == 1
     StoredResult._default_manager.filter(pk=old.id).update(expires_at=timezone.now())
     tasks.add.enqueue(3)
+    monkeypatch.setattr("postroom.processors.tasks.workers._delete_old", hourly(delete_old))  # an hour later
     postroom.drain()
     assert not StoredResult._default_manager.filter(pk=old.id).exists()
 
