@@ -46,7 +46,7 @@ check: .venv/.made ## style, types and layers
 	@.venv/bin/mypy --no-error-summary
 	@.venv/bin/lint-imports --no-logo --no-cache > .venv/layers.log 2>&1 || { cat .venv/layers.log; exit 1; }
 
-bench: .venv/.made $(if $(filter flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql]; without CASE lists them
+bench: .venv/.made $(if $(filter jobs flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql]; without CASE lists them
 	@$(PYTHON) -m benchmarks bench $(CASE) $(if $(BROKER),--broker '$(BROKER)')
 
 soak: .venv/.made ## runs faults under load [CASE=name] [BROKER=sqlite|rabbitmq|postgresql] [SEED=n] [DURATION=seconds]; without CASE lists them
@@ -99,8 +99,8 @@ INSTALL := $(PYTHON) -m pip install -qq --disable-pip-version-check --constraint
 	fi
 	@touch $@
 
-# The systems that the benchmarks `flows`, `rabbitmq`, `postgresql` and `live-peers` compare with, in their own
-# environment. Without them these run too, and say that they are missing. Oban needs Python 3.12.
+# The systems that the benchmarks `jobs`, `flows`, `rabbitmq`, `postgresql` and `live-peers` compare with, in their
+# own environment. Without them these run too, and say that they are missing. Oban needs Python 3.12.
 .venv-peers/.made: pyproject.toml constraints.txt .venv/.made
 	@echo "making .venv-peers (about a minute)" >&2
 	@for python in python3.13 python3.12 $(PYTHON); do $$python -m venv --clear .venv-peers 2>/dev/null && break; done

@@ -38,6 +38,7 @@ SOAKS = {
     "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
 }
 BENCHES = {
+    "jobs": "compares real jobs of a Django project with a plain loop and other systems (rows: orm, waiting, size)",
     "sqlite": "compares the SQLite broker with plain sqlite3 and Huey",
     "rabbitmq": "compares with a C client and other Python systems (rows: drains, peers, work, publish, latency)",
     "postgresql": "compares with bare statements and other Python systems, also beside an open transaction"
@@ -87,7 +88,7 @@ def main() -> int:
     parser.add_argument("case", nargs="?")
     parser.add_argument("--broker", choices=BROKERS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
-    parser.add_argument("--row", help="only this part of the benches rabbitmq, postgresql and outbox")
+    parser.add_argument("--row", help="only this part of a bench that has rows")
     parser.add_argument("--seed", type=int, help="the soak chaos: the seed of its first round")
     parser.add_argument("--seconds", type=float, help="the soak chaos: for how long it begins rounds, on each broker")
     parser.add_argument("--short", action="store_true", help="the short form that the tests run")

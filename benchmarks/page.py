@@ -17,8 +17,27 @@ PAGE = Path(__file__).resolve().parents[1] / "docs" / "performance.md"
 PER_SECOND = "{:,.0f} / s"
 MILLISECONDS = "{:.1f} ms"
 MEGABYTES = "{:.0f} MB"
+SECONDS = "{:.1f} s"
+SHARE = "{:.0%}"
 
 ROWS: dict[str, dict[str, tuple[str, str]]] = {
+    "jobs": {
+        "the same calls in a plain loop": ("orm/loop/rate", PER_SECOND),
+        "Postroom": ("orm/postroom/rate", PER_SECOND),
+        "Postroom with `once=True`": ("orm/postroom once/rate", PER_SECOND),
+        "Postroom as the backend of Django's tasks, with results": ("orm/postroom tasks/rate", PER_SECOND),
+        **{
+            f"{peer}{how}": (f"orm/{peer.lower()}{name}/rate", PER_SECOND)
+            for peer in ("Celery", "potatoq", "Procrastinate", "django-tasks-db")
+            for how, name in (("", ""), (", tuned", " tuned"))
+        },
+        "jobs that wait 100 ms, in 50 threads: share of the possible rate": ("waiting/threads/share", SHARE),
+        "jobs that wait 100 ms, in 100 async tasks: share of the possible rate": ("waiting/async/share", SHARE),
+        "14 queues on 4 processes: memory": ("size/postroom/mb", MEGABYTES),
+        "14 queues on 4 processes: CPU time of the start": ("size/postroom/cpu", SECONDS),
+        "Celery with 4 processes: memory": ("size/celery/mb", MEGABYTES),
+        "Celery with 4 processes: CPU time of the start": ("size/celery/cpu", SECONDS),
+    },
     "sqlite": {
         "publish, one by one": ("events_a_second/publish one", PER_SECOND),
         "publish, 100 at a time": ("events_a_second/publish 100", PER_SECOND),
@@ -80,7 +99,8 @@ def write(case: str, figures: Mapping[str, Any]) -> None:
     rows = dict(re.findall(r"^\| (.+?) \| (.+?) \|$", table[0], re.MULTILINE))
     measured = {label: _shown(figures, *where) for label, where in ROWS[case].items()}
     rows |= {label: shown for label, shown in measured.items() if shown}
-    machine = f"{os.cpu_count()} cores, Python {platform.python_version()}, {time.strftime('%Y-%m')}"
+    python = figures.get("python", platform.python_version())
+    machine = f"{os.cpu_count()} cores, Python {python}, {time.strftime('%Y-%m')}"
     lines = [f"| `make bench CASE={case}` | {machine} |", "|---|---|"]
     lines += [f"| {label} | {rows[label]} |" for label in ROWS[case] if label in rows]
     PAGE.write_text(text[: table.start()] + "\n".join(lines) + "\n" + text[table.end() :], "utf-8")

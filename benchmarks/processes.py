@@ -1,13 +1,27 @@
 """Reads what Linux knows about a process."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
 def cpu(pid: int) -> float:
     """The processor time, in seconds, that a process has used so far, all its threads together."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return _seconds(pid, 11)
+
+
+def cpu_of_ended_children(pid: int) -> float:
+    """The processor time, in seconds, of the children that it has waited for."""
+    return _seconds(pid, 13)
+
+
+def tree(pid: int) -> list[int]:
+    """The ids of a process and of all its descendants."""
+    children: list[str] = []
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        with suppress(OSError):  # the thread has ended
+            children += (thread / "children").read_text().split()
+    return [pid, *(each for child in children for each in tree(int(child)))]
 
 
 def pss(pid: int) -> float:
@@ -18,6 +32,12 @@ def pss(pid: int) -> float:
 def peak(pid: int) -> float:
     """The most memory, in MB, that it has had at any time."""
     return _megabytes(pid, "status", "VmHWM:")
+
+
+def _seconds(pid: int, field: int) -> float:
+    """The sum of a user time and the system time that follows it."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[field]) + int(fields[field + 1])) / os.sysconf("SC_CLK_TCK")
 
 
 def _megabytes(pid: int, file: str, name: str) -> float:

@@ -89,10 +89,10 @@ class Scene:
         self._guards.append(guard(process.pid, grace=1))
         return process
 
-    def talk_to(self, *arguments: str, **environment: str) -> "subprocess.Popen[str]":
+    def talk_to(self, *arguments: str, python: str = sys.executable, **environment: str) -> "subprocess.Popen[str]":
         """``python ARGUMENTS``, with pipes to its standard input and from its output."""
         process = subprocess.Popen(
-            [sys.executable, *arguments],
+            [python, *arguments],
             cwd=ROOT,
             env=self.environment(**environment),
             stdin=subprocess.PIPE,

@@ -1,0 +1,31 @@
+"""The row that a job changes, and what the jobs do on every system."""
+
+import os
+import time
+
+from django.db import models
+from django.utils import timezone
+
+from benchmarks.apps.record import record
+
+
+class Order(models.Model):
+    runs = models.IntegerField(default=0)
+    done = models.DateTimeField(null=True)
+
+
+def work(pk: int) -> None:
+    """Reads a row and saves it."""
+    order = Order.objects.get(pk=pk)
+    order.runs += 1
+    order.done = timezone.now()
+    order.save()
+
+
+def occupy(pk: int) -> None:
+    """Records its process, and keeps it busy so that the next job goes to another one. Uses the database unless
+    ``pk`` is 0."""
+    if pk:
+        work(pk)
+    time.sleep(0.1)
+    record(str(os.getpid()), "processes")

@@ -1,0 +1,18 @@
+"""The settings that ``startproject`` has written to the scene's folder, on PostgreSQL and without ``DEBUG``.
+
+ORDERS_SETTINGS has a contender's own settings as JSON. ``SYSTEM`` and ``QUEUES`` among them choose what this
+application declares.
+"""
+
+import json
+import os
+import sys
+
+sys.path.append(os.environ["SCENE_FOLDER"])
+
+from site_.settings import *  # noqa: F403
+
+_own = json.loads(os.environ["ORDERS_SETTINGS"])
+DEBUG = False
+INSTALLED_APPS += ["benchmarks.apps.orders", *_own.pop("INSTALLED_APPS", ())]  # noqa: F405
+globals().update(_own)

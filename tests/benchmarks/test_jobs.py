@@ -1,0 +1,15 @@
+"""The benchmark of real jobs in its short form, without the peers. The long one: ``make bench CASE=jobs``."""
+
+import pytest
+
+from benchmarks.speed import jobs
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.usefixtures("postgres_installed")
+@pytest.mark.parametrize("row", jobs.ROWS)
+def test_each_job_runs_once_and_is_measured(row: str) -> None:
+    result = jobs.run(short=True, row=row, peers=[])
+    assert result.goals
+    assert all(goal.value > 0 for goal in result.goals), result.line()
