@@ -95,6 +95,32 @@ SELECT size, EXISTS (SELECT FROM back) FROM claim
 UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 """  # noqa: S608
 
+# The short form of ``CLAIM``, for a shared lane that was empty a moment ago. It claims all new events or none. The
+# server needs half the time for it, because it sets up every part of a statement, whether that is used or not.
+# $1 to $4 as above. Returns the number of events, or no row if only ``CLAIM`` can handle the lane as it is now.
+CLAIM_ALL: Final = f"""
+WITH new AS MATERIALIZED (
+    SELECT position.ctid AS position, place + 1 AS place, ARRAY(
+        SELECT seq FROM (
+            SELECT e.seq FROM {late_events("$1", "position")} e
+            UNION ALL (SELECT e.seq FROM postroom.events e WHERE lane = $1 AND e.seq > position.seq ORDER BY e.seq)
+            LIMIT $2 + 1
+        ) e ORDER BY seq) AS seqs
+    FROM (SELECT ctid, place, seq, seen FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
+    WHERE EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
+      AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused)
+      AND (SELECT true FROM postroom.claims WHERE lane = $1 AND holder IS NULL ORDER BY place LIMIT 1) IS NULL
+), claim AS (
+    INSERT INTO postroom.claims (id, place, holder, lane, seqs)
+    SELECT $4, place, $3, $1, seqs FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2
+), next AS (
+    UPDATE postroom.positions
+    SET place = new.place, seq = greatest(seq, seqs[cardinality(seqs)]), seen = pg_current_snapshot()
+    FROM new WHERE positions.ctid = new.position AND cardinality(seqs) BETWEEN 1 AND $2
+)
+SELECT cardinality(seqs) FROM new WHERE cardinality(seqs) <= $2
+"""  # noqa: S608
+
 
 def events(lane: str, numbers: str) -> str:
     """Returns SQL for the events of a lane with these numbers, which are a sorted array. If they have no gaps, one

@@ -51,12 +51,14 @@ class Lane(Struct, eq=False):
     - ``alone``: only one session at a time may hold its events.
     - ``empty``: the last claim or poll found nothing more for this session.
     - ``blocked``: the cause was a pause or another session's claim, so the next poll tries again.
+    - ``drained``: the last claim took all that there was, so the next one is probably small.
     - ``mine``: the lane is assigned to this session. If it is not, its new owner waits until ``claims`` is 0."""
 
     name: str
     alone: bool
     empty: bool = False
     blocked: bool = False
+    drained: bool = False
     mine: bool = True
     claims: int = 0
 
@@ -235,21 +237,30 @@ class Turn:
             for lane, limit in _shares(subscription):
                 claim = Claim(self._new_id(), lane.name, 0)
                 trip.execute(claims.LOCK, (claims.lock_of(self._server.schema, lane.name),))
-                values = lane.name, limit, self._session, claim.id, lane.alone, False, beside(lane.name)
-                asked.append((subscription, lane, limit, claim, trip.execute(claims.CLAIM, values)))
+                values = lane.name, limit, self._session, claim.id
+                if lane.drained and not lane.alone:
+                    taken = trip.execute(claims.CLAIM_ALL, values)
+                else:
+                    taken = trip.execute(claims.CLAIM, (*values, lane.alone, False, beside(lane.name)))
+                asked.append((subscription, lane, limit, claim, taken))
                 trip.commit()
         fetched = [self._fetch(trip, claim) for *_, claim, _ in asked]
         trip.commit()
 
         def receive() -> None:
             for (subscription, lane, limit, claim, taken), events in zip(asked, fetched, strict=True):
-                lane.empty, lane.blocked = True, False
-                for size, given_back in taken.fetchall():
-                    lane.empty, lane.blocked = size < limit and not given_back, size == 0
+                rows = taken.fetchall()
+                if lane.drained and not lane.alone:
+                    size = rows[0][0] if rows else 0
+                    lane.empty, lane.blocked = bool(rows), False
+                else:
+                    size, given_back = rows[0] if rows else (0, False)
+                    lane.empty, lane.blocked = size < limit and not given_back, bool(rows) and size == 0
                     if size == limit and subscription.sessions > 1:
                         self.more.add(lane.name)
-                    if size:
-                        self._received(subscription, lane, claim, events.fetchall())
+                lane.drained = lane.empty and not lane.blocked
+                if size:
+                    self._received(subscription, lane, claim, events.fetchall())
 
         return receive
 
