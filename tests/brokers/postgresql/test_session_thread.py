@@ -42,6 +42,35 @@ def test_claims_that_were_given_back_follow_one_another(site: PostgreSQL, broker
 
 
 @pytest.mark.usefixtures("no_looks")
+def test_a_consumer_that_keeps_up_gets_late_events_and_bursts_once_and_in_order(
+    site: PostgreSQL, broker: Broker, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its claims have the short form, which must leave a burst beyond the prefetch to the long one."""
+    monkeypatch.setattr(sweep, "INTERVAL", 3600.0)
+    consumer = site.consumer()
+    consumer.subscribe(queue, 4)
+
+    def arrive(sent: list[str]) -> None:
+        for event_id in sent:
+            assert ids(delivered := consumer.next(queue, 1)) == [event_id]
+            assert broker.figures(queue).in_hand <= 4
+            consumer.ack(delivered)
+
+    def publish(number: int) -> list[str]:
+        broker.publish(queue, sent := messages(number), 0, 30)
+        return ids(sent)
+
+    with psycopg.connect(site.server.address(site.database)) as slow:
+        arrive(publish(1))
+        slow.execute("INSERT INTO postroom.events (lane, id, body) VALUES (%s, 'late', '')", [queue])
+        arrive(publish(1))
+        slow.execute("SELECT pg_notify('postroom', %s)", [queue])
+    arrive(["late"])
+    for number in (1, 4, 1, 5, 1, 20, 1):
+        arrive(publish(number))
+
+
+@pytest.mark.usefixtures("no_looks")
 def test_notifications_of_other_programs_do_no_harm(site: PostgreSQL, broker: Broker, queue: str) -> None:
     consumer = site.consumer()
     consumer.subscribe(queue, 10)

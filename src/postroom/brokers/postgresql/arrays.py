@@ -26,6 +26,11 @@ class ArrayDumper(Dumper):
         return obj
 
 
+def text(value: str) -> Array:
+    """Encodes one ``text`` like an element of ``texts``, so that the server refuses a NUL, and not psycopg."""
+    return Array(value.encode())
+
+
 def texts(values: Sequence[str | None]) -> Array:
     """Encodes a ``text[]``."""
     return _array(_TEXT, len(values), (None if value is None else value.encode() for value in values))

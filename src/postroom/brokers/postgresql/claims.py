@@ -4,6 +4,7 @@ A claim locks its lane, so claims are serialised. All events that the previous c
 have been handed out. So the next claim takes, in this order: claims that were given back; events with lower numbers
 that were committed since; events with higher numbers."""
 
+from functools import cache
 from typing import Final
 
 from .lanes import URGENT, beside
@@ -13,6 +14,7 @@ from .namespace import lock_number
 from .schema import NOW
 
 
+@cache
 def lock_of(schema: str, lane: str) -> int:
     """Returns the key for ``LOCK``. That lock serialises the claims of a lane and its counterpart (``beside``)."""
     return lock_number(schema, f"claim {beside(lane) if lane.endswith(URGENT) else lane}")
@@ -96,27 +98,27 @@ UNION ALL SELECT 0, false WHERE NOT EXISTS (SELECT FROM position)
 """  # noqa: S608
 
 # The short form of ``CLAIM``, for a shared lane that was empty a moment ago. It claims all new events or none. The
-# server needs half the time for it, because it sets up every part of a statement, whether that is used or not.
+# server runs it faster, because it sets up every part of a statement, whether that is used or not.
 # $1 to $4 as above. Returns the number of events, or no row if only ``CLAIM`` can handle the lane as it is now.
 CLAIM_ALL: Final = f"""
 WITH new AS MATERIALIZED (
-    SELECT position.ctid AS position, place + 1 AS place, ARRAY(
+    SELECT place, ARRAY(
         SELECT seq FROM (
-            SELECT e.seq FROM {late_events("$1", "position")} e
-            UNION ALL (SELECT e.seq FROM postroom.events e WHERE lane = $1 AND e.seq > position.seq ORDER BY e.seq)
+            (SELECT e.seq FROM postroom.events e WHERE lane = $1 AND e.seq > position.seq ORDER BY e.seq)
+            UNION ALL SELECT e.seq FROM {late_events("$1", "position")} e
             LIMIT $2 + 1
         ) e ORDER BY seq) AS seqs
-    FROM (SELECT ctid, place, seq, seen FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
+    FROM (SELECT place, seq, seen FROM postroom.positions WHERE lane = $1 ORDER BY place DESC LIMIT 1) position
     WHERE EXISTS (SELECT {IS_REGISTERED.format("$3")} FOR KEY SHARE)
       AND NOT EXISTS (SELECT FROM postroom.queues WHERE name = split_part($1, '#', 1) AND paused)
       AND (SELECT true FROM postroom.claims WHERE lane = $1 AND holder IS NULL ORDER BY place LIMIT 1) IS NULL
 ), claim AS (
     INSERT INTO postroom.claims (id, place, holder, lane, seqs)
-    SELECT $4, place, $3, $1, seqs FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2
+    SELECT $4, place + 1, $3, $1, seqs FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2
 ), next AS (
-    UPDATE postroom.positions
-    SET place = new.place, seq = greatest(seq, seqs[cardinality(seqs)]), seen = pg_current_snapshot()
-    FROM new WHERE positions.ctid = new.position AND cardinality(seqs) BETWEEN 1 AND $2
+    UPDATE postroom.positions SET place = place + 1, seen = pg_current_snapshot(),
+        seq = greatest(seq, (SELECT seqs[cardinality(seqs)] FROM new))
+    WHERE lane = $1 AND place = (SELECT place FROM new WHERE cardinality(seqs) BETWEEN 1 AND $2)
 )
 SELECT cardinality(seqs) FROM new WHERE cardinality(seqs) <= $2
 """  # noqa: S608

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -19,6 +19,7 @@ from . import arrays, faults
 from .connection import Connection, Server
 from .lanes import lane_of, notification
 from .link import Link
+from .round_trip import Statement
 from .schema import DECLARE, NOW
 
 RETRY_INTERVAL: Final = 0.05
@@ -40,7 +41,10 @@ _DELAYED: Final = f"INSERT INTO postroom.delayed (due, {_COLUMNS}) SELECT {NOW} 
 _ENTRIES: Final = f"""
 INSERT INTO postroom.entries (published, stream, id, headers, body) SELECT {_COLUMNS} FROM {_ROWS}
 """  # noqa: S608
+_EVENT: Final = f"INSERT INTO postroom.events ({_COLUMNS}) VALUES ($1, $2, $3, $4, $5)"  # noqa: S608
+"""Inserts a single event, which is faster without arrays."""
 _NOTIFY: Final = "SELECT pg_notify($1, name) FROM unnest($2::text[]) name"
+_NOTIFY_ONE: Final = "SELECT pg_notify($1, $2)"
 
 _RECONNECT_STATES: Final = ("25006", "42P01", "3F000", "57P01", "57P03")
 """SQLSTATEs that a new connection may cure: the server is read-only, lacks the tables, or is shutting down."""
@@ -130,9 +134,8 @@ class Publisher(TablePublisher):
         committed = False
         try:
             with connection.round_trip() as trip:
-                for statement in (_EVENTS, _DELAYED, _ENTRIES):
-                    if its := [call for call in calls if _statement(call) is statement]:
-                        trip.execute(statement, _values(its))
+                for statement, values in _inserts(calls):
+                    trip.execute(statement, values)
                 end = trip.commit()
                 payloads = _payloads(calls)
                 if payloads:  # in a transaction of its own: it takes a lock that all commits share
@@ -171,7 +174,10 @@ class Publisher(TablePublisher):
             self._link.declared |= new
 
     def _notify(self, execute: Callable[[str, Sequence[Any]], object], payloads: set[str]) -> None:
-        execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
+        if len(payloads) == 1:
+            execute(_NOTIFY_ONE, [self._server.schema, *payloads])
+        else:
+            execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
     def _again(self, calls: list[Call], error: Exception) -> list[Call]:
         """Handles calls of which nothing was written. Fails them if the error is permanent or their deadlines are
@@ -188,6 +194,18 @@ class Publisher(TablePublisher):
     def _fail(self, call: Call, error: Exception) -> None:
         call.fail(faults.explain(error, self._server), error)
         call.gate.open()
+
+
+def _inserts(calls: list[Call]) -> Iterator[Statement]:
+    """Yields the statements that insert the messages of these calls, one for each table."""
+    if len(calls) == 1 and len(calls[0].messages) == 1 and _statement(calls[0]) is _EVENTS:
+        (message,) = calls[0].messages
+        lane = lane_of(calls[0].queue, message.headers)
+        yield _EVENT, (message.published, lane, arrays.text(message.id), encoded(message.headers), message.body)
+        return
+    for statement in (_EVENTS, _DELAYED, _ENTRIES):
+        if its := [call for call in calls if _statement(call) is statement]:
+            yield statement, _values(its)
 
 
 def _statement(call: Call) -> str:
