@@ -19,7 +19,7 @@ from typing import Any
 from benchmarks.processes import cpu, cpu_of_ended_children, pss, tree
 from benchmarks.result import Result
 from benchmarks.scene import scene, until
-from benchmarks.speed.bench import Figures, rounds
+from benchmarks.speed.bench import Figures, rounded, rounds
 from benchmarks.speed.jobs_bench import Contender, Project, Site, SlowServer
 from testbed.waiting import PATIENCE
 
@@ -60,10 +60,10 @@ _PROCRASTINATE = {"INSTALLED_APPS": ["procrastinate.contrib.django"]}
 _TASKS_DB = _backend("django_tasks_db.DatabaseBackend", "django_tasks_db")
 PEERS = {
     "celery": Contender("celery", f"{CELERY} -c 1", package="celery"),
-    # Celery ignores CONN_MAX_AGE. Its solo pool runs a task in the process that receives it, without time limits.
+    # Celery keeps a connection only with CELERY_DB_REUSE_MAX. Its solo pool is no faster.
     "celery tuned": Contender(
         "celery",
-        f"{CELERY} --pool solo -c 1 --prefetch-multiplier 100 --without-gossip --without-mingle --without-heartbeat",
+        f"{CELERY} -c 1 --prefetch-multiplier 100 --without-gossip --without-mingle --without-heartbeat",
         {"CELERY_DB_REUSE_MAX": 1_000_000},
         KEPT,
         "celery",
@@ -83,7 +83,8 @@ PEERS = {
     "django-tasks-db": Contender("tasks", "django db_worker", _TASKS_DB, package="django_tasks_db"),
     "django-tasks-db tuned": Contender("tasks", "django db_worker --verbosity 0", _TASKS_DB, KEPT, "django_tasks_db"),
 }
-"""A tuned peer has the fastest settings that were found for one job at a time, whatever they cost in safety."""
+"""A tuned peer has the fastest settings that were found for one job at a time. Tuned, only django-tasks-db stores
+results. Threads would make several systems faster, because their commits would overlap."""
 
 
 def run(short: bool = False, row: str | None = None, peers: Collection[str] = tuple(PEERS)) -> Result:
@@ -176,7 +177,7 @@ def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], 
     sites = {name: stack.enter_context(closing(project.site(each))) for name, each in contenders.items()}
     measures = {name: partial(_footprint, project, site, PROCESSES) for name, site in sites.items()}
     done, found = rounds(measures, 1 if short else 3, 45)
-    found["async queues"] = _footprint(project, stack.enter_context(closing(project.site(waiting))), 1)
+    found["async queues"] = rounded(_footprint(project, stack.enter_context(closing(project.site(waiting))), 1))
     result.note(size={"rounds": done, **found})
     result.at_most("processes_for_async_queues", found["async queues"]["processes"], 2)
     if "celery" in found:
