@@ -52,8 +52,8 @@ def test_a_consumer_that_keeps_up_gets_late_events_and_bursts_once_and_in_order(
 
     def arrive(sent: list[str]) -> None:
         for event_id in sent:
-            assert ids(delivered := consumer.next(queue, 1)) == [event_id]
-            assert broker.figures(queue).in_hand <= 4
+            delivered = consumer.next(queue, 1)
+            assert ids(delivered) == [event_id]
             consumer.ack(delivered)
 
     def publish(number: int) -> list[str]:
@@ -68,6 +68,10 @@ def test_a_consumer_that_keeps_up_gets_late_events_and_bursts_once_and_in_order(
     arrive(["late"])
     for number in (1, 4, 1, 5, 1, 20, 1):
         arrive(publish(number))
+    eventually(lambda: broker.figures(queue).in_hand == 0, "all are acknowledged")
+    publish(5)
+    consumer.next(queue, 4)
+    assert broker.figures(queue).in_hand == 4
 
 
 @pytest.mark.usefixtures("no_looks")
