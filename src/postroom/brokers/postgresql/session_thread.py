@@ -6,7 +6,6 @@ import asyncio
 import math
 import time
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import psycopg
@@ -213,9 +212,11 @@ class PostgreSQLThread(SessionThread):
         self._set_deadline(connection)
         current = Turn(connection, self._id, self._subscriptions, self._in_hand)
         results = [command.act(current) for command in self._take_commands()]
-        current.run(partial(self._post, self._session.arrived))
+        current.run()
         if current.subscribed:
             self._poll_at = 0.0  # a new queue may be paused, or have lanes for keys
+        if current.deliveries:
+            self._post(self._session.arrived, current.deliveries)
         if current.more:
             self._pass_on(current.more)
         self._carried_out([each.outcome() if isinstance(each, Change) else each for each in results])

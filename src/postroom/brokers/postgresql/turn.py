@@ -110,7 +110,7 @@ class Change(Struct, eq=False):
 
 class Turn:
     """Implements ``tables.commands.Turn``: collects the commands' statements, and sends them in ``run``. ``in_hand``
-    maps the numbers of the held events to their claims. Read ``deliveries`` after ``adopt``."""
+    maps the numbers of the held events to their claims. Read ``deliveries`` after ``run``."""
 
     _numbers = itertools.count(1)
 
@@ -198,9 +198,8 @@ class Turn:
 
     # The round trip.
 
-    def run(self, deliver: Callable[[list[Delivery]], None]) -> None:
-        """Sends all statements, reads their results, and passes the claimed events to ``deliver``, but only after the
-        turn's settlements have been committed. Raises Lost and psycopg.Error."""
+    def run(self) -> None:
+        """Sends all statements, and reads their results. Raises Lost and psycopg.Error."""
         claimed = False
         if self._back:  # another session may claim these events at once, and must see their attempts
             self._back[:0] = [change for change in self._changes if change.statement is claims.NOTE]
@@ -213,9 +212,6 @@ class Turn:
                 standing = self._settle(trip, self._changes)
                 receive()
                 claimed = True
-                if self.deliveries and not (self._done or self._changes):
-                    deliver(self.deliveries)
-                    self.deliveries = []
         except psycopg.Error as error:
             if not (claimed and faults.is_data_error(error)):
                 raise
@@ -223,8 +219,6 @@ class Turn:
         if standing is not None and not standing.fetchall()[0][0]:
             raise Lost
         self._delete_empty()
-        if self.deliveries:
-            deliver(self.deliveries)
 
     def adopt(self, adopted: Sequence[Claim]) -> None:
         """Fetches the events of claims that this session has taken over."""
