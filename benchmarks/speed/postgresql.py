@@ -108,6 +108,8 @@ LATENCIES: Measures = {
 def _judge_latencies(result: Result, found: Medians) -> None:
     result.at_most("latency_p50_ms", found["postroom"]["p50"], 3)
     result.at_most("latency_p50_to_bare", found["postroom"]["p50"] / found["bare INSERT and NOTIFY"]["p50"], 2)
+    if peers := [found[name]["p50"] for name in PEERS if name in found]:
+        result.at_most("latency_p50_to_best_peer", found["postroom"]["p50"] / min(peers), 1)
 
 
 BESIDE_SNAPSHOT: Measures = {
