@@ -32,7 +32,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for how, name in (("", ""), (", tuned", " tuned"))
         },
         "jobs that wait 100 ms, in 50 threads: share of the possible rate": ("waiting/threads/share", SHARE),
-        "jobs that wait 100 ms, in 100 async tasks: share of the possible rate": ("waiting/async/share", SHARE),
+        "jobs that wait 100 ms, in 50 async tasks: share of the possible rate": ("waiting/async/share", SHARE),
         "14 queues on 4 processes: memory": ("size/postroom/mb", MEGABYTES),
         "14 queues on 4 processes: CPU time of the start": ("size/postroom/cpu", SECONDS),
         "Celery with 4 processes: memory": ("size/celery/mb", MEGABYTES),

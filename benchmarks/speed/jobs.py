@@ -26,7 +26,8 @@ from testbed.waiting import PATIENCE
 ORM_ROUNDS, ORM_SECONDS, BACKLOG_SECONDS = 7, 130, 0.8
 WARM_UP = 20
 WAITING_JOBS, WAIT = 1000, 0.1
-THREADS, TASKS = 50, 100
+CONCURRENCY = 50
+"""With 100, even the requests without a queue reach less than the goal on two cores."""
 QUEUES, PROCESSES, ASYNC_QUEUES = 14, 4, 12
 
 PROCESS_QUEUE = "django process_queue --all"
@@ -131,36 +132,36 @@ def _waiting(result: Result, project: Project, stack: ExitStack, peers: list[str
     server = stack.enter_context(closing(SlowServer(WAIT)))
     jobs = WAITING_JOBS // 5 if short else WAITING_JOBS
 
-    def share(site: Site, concurrency: int, *request: object) -> Figures:
+    def share(site: Site, *request: object) -> Figures:
         """The time is from the arrival of the first request to the last answer."""
         server.forget()
         site.ask(*request)
         until(lambda: len(server.answered) >= jobs, PATIENCE)
         numbers, arrivals, answers = zip(*server.answered, strict=True) if server.answered else ((), (), ())
-        if sorted(numbers) != list(range(jobs)) or server.most_at_once > concurrency:
+        if sorted(numbers) != list(range(jobs)) or server.most_at_once > CONCURRENCY:
             log = project.here.log()[-3000:]
             raise RuntimeError(f"{len(numbers)} requests for {jobs} jobs, {server.most_at_once} at once:\n{log}")
-        return {"share": jobs * WAIT / concurrency / (max(answers) - min(arrivals))}
+        return {"share": jobs * WAIT / CONCURRENCY / (max(answers) - min(arrivals))}
 
     def start(contender: Contender) -> Site:
         return stack.enter_context(closing(project.site(contender, ORDERS_PORT=str(server.port))))
 
     plain = start(OURS["loop"])
     measures = {
-        "plain threads": partial(share, plain, THREADS, "in_threads", jobs, THREADS),
-        "plain async": partial(share, plain, TASKS, "in_tasks", jobs, TASKS),
+        "plain threads": partial(share, plain, "in_threads", jobs, CONCURRENCY),
+        "plain async": partial(share, plain, "in_tasks", jobs, CONCURRENCY),
     }
     sites = {}
-    for way, function, concurrency in (("threads", "get", THREADS), ("async", "aget", TASKS)):
-        for name, flags in ((way, ""), (f"{way} in a pool", f"--processes 1 --threads {THREADS}")):
-            site = sites[name] = start(_postroom({"calls": (function, {"concurrency": concurrency})}, flags))
-            measures[name] = partial(share, site, concurrency, "publish", list(range(jobs)), site.queues)
+    for way, function in (("threads", "get"), ("async", "aget")):
+        for name, flags in ((way, ""), (f"{way} in a pool", f"--processes 1 --threads {CONCURRENCY}")):
+            site = sites[name] = start(_postroom({"calls": (function, {"concurrency": CONCURRENCY})}, flags))
+            measures[name] = partial(share, site, "publish", list(range(jobs)), site.queues)
     for site in sites.values():
         stack.enter_context(site.at_work())
         site.ask("publish", [0], site.queues)
     if not until(lambda: len(server.answered) == len(sites), PATIENCE):
         raise RuntimeError(f"a worker has not started:\n{project.here.log()[-3000:]}")
-    done, found = rounds(measures, 1 if short else 3, 45)
+    done, found = rounds(measures, 1 if short else 3, 50)
     result.note(waiting={"rounds": done, **found})
     for name in sites:
         result.at_least(f"share_{name.replace(' ', '_')}", found[name]["share"], 0.9)
