@@ -182,12 +182,24 @@ def until(condition: Callable[[], bool], seconds: float, pause: float = 0.05) ->
 
 
 def executors_of(consumer: int) -> list[int]:
-    """The process ids of a consumer's executors."""
+    """The process ids of a consumer's executors, including the template from which it forks them."""
     try:
         children = Path(f"/proc/{consumer}/task/{consumer}/children").read_text().split()
     except OSError:
         return []
     return [int(child) for child in children]
+
+
+def serving_executors_of(consumer: int) -> list[int]:
+    """The process ids of a consumer's executors, without its template."""
+    return [pid for pid in executors_of(consumer) if not is_template(pid)]
+
+
+def is_template(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text() == "postroom-templ\n"
+    except OSError:
+        return False
 
 
 def kill(pid: int) -> None:

@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Any
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, database_of, executors_of, kill, scene, until
+from benchmarks.scene import Scene, database_of, kill, scene, serving_executors_of, until
 from postroom.wire.message import Message
 from testbed.database import Database
 from testbed.waiting import STARTING
@@ -112,7 +112,7 @@ def _kill(
         if not until(lambda: _done(database) >= done + each, STARTING):  # noqa: B023
             raise RuntimeError(f"nothing is consumed:\n{here.log()[-6000:]}")
         which = chance.randrange(len(consumers))
-        executors = executors_of(consumers[which].pid)
+        executors = serving_executors_of(consumers[which].pid)
         if killed.total() % 2 == 0 and executors:
             kill(chance.choice(executors))
             killed["executor"] += 1

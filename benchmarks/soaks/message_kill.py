@@ -14,7 +14,7 @@ from typing import Final
 
 from benchmarks.chat import QUEUE, Chat
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, executors_of, kill, scene
+from benchmarks.scene import Scene, kill, scene, serving_executors_of
 from benchmarks.soaks.live_resume import Proxy, Servers, now_and_then, position
 from testbed.live_client import LiveClient, Reload
 from testbed.waiting import PATIENCE
@@ -141,7 +141,7 @@ class Workers:
         place = random.randrange(2)
         consumer = self._consumers[place]
         async with asyncio.timeout(PATIENCE):
-            while not (executors := executors_of(consumer.pid)):  # it starts
+            while not (executors := serving_executors_of(consumer.pid)):  # it starts
                 await asyncio.sleep(0.05)
         self.kills += 1
         if random.random() < 0.5:

@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import Scene, executors_of, kill, scene, until
+from benchmarks.scene import Scene, kill, scene, serving_executors_of, until
 from testbed.push_services import APNS, APNS_SANDBOX, GOOGLE_LOGIN, PushServices, Reply, Request
 from testbed.waiting import STARTING
 
@@ -122,7 +122,7 @@ def _soak(
             if not until(lambda: len(services.received) >= enough, STARTING):  # noqa: B023
                 raise RuntimeError(f"nothing is sent:\n{here.log()[-6000:]}")
             which = chance.randrange(CONSUMERS)
-            executors = executors_of(consumers[which].pid)
+            executors = serving_executors_of(consumers[which].pid)
             if kill_number % 2 and executors:
                 kill(chance.choice(executors))
             else:

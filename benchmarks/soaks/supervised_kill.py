@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.result import Result, progress
-from benchmarks.scene import ROOT, Scene, executors_of, kill, scene, until
+from benchmarks.scene import ROOT, Scene, kill, scene, serving_executors_of, until
 from postroom.brokers.base import Broker
 from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
@@ -67,7 +67,7 @@ def _soak(here: Scene, count: int, seconds: float, result: Result) -> None:
 
 def _all_run(supervisor: Supervisord, count: int) -> bool:
     pids = supervisor.pids().values()
-    return len(pids) == count and all(executors_of(pid) for pid in pids)
+    return len(pids) == count and all(serving_executors_of(pid) for pid in pids)
 
 
 def _fill(broker: Broker, names: list[str], seconds: float) -> set[str]:
@@ -91,7 +91,7 @@ def _disturb(
         until_next = time.monotonic() + 1
         # Whatever it is doing: starting, working, stopping.
         consumers = supervisor.children()
-        executors = [pid for consumer in consumers for pid in executors_of(consumer)]
+        executors = [pid for consumer in consumers for pid in serving_executors_of(consumer)]
         kind, pids = ("executors", executors) if second % 2 and executors else ("consumers", consumers)
         if pids:
             kill(random.choice(pids))
