@@ -1,5 +1,5 @@
 """Workers that do whatever breaks what runs them, on the main thread, in threads, on event loops and in batches,
-among thousands of good events.
+among thousands of good events. Each queue first has its own executors, and then all of them share a pool.
 
 Held if every good event is done, once unless it was in hand as its executor died; if every bad one is done or dead
 with a reason; and if no process is left behind.
@@ -9,6 +9,8 @@ import random
 import time
 from collections import Counter
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
@@ -21,28 +23,39 @@ QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches
 REFUSED = "workers need real threads, and gevent's monkey.patch_all() has replaced them"
 SLOW = ("stopped process", "never returns")
 LONGEST = 600.0  # seconds
+PLACEMENTS = {
+    "own_pools": (),
+    "shared_threads": ("--processes", "2", "--threads", "4"),
+    "shared_processes": ("--processes", "3"),
+}
+"""The options of ``process_queue`` with which the soak runs, one after the other."""
 
 
 def run(broker: str, short: bool = False) -> Result:
     """5,000 good events, and each way to be hostile twice on each kind of worker; in the short form 300, and each way
     once on one kind, without those that need a time limit."""
     result = Result(f"hostile-workers on {broker}")
-    with scene(broker) as here:
-        _soak(here, short, result)
-        left = _left_behind(here)
-        result.at_most("processes_left", len(left), 0)
-        if left:
-            progress(f"left behind: {left}")
+    for name, flags in PLACEMENTS.items():
+        progress(f"{name}: process_queue --all {' '.join(flags)}")
+        part = Result(name)
+        with scene(broker) as here:
+            _soak(here, flags, short, part)
+            left = _left_behind(here)
+            part.at_most("processes_left", len(left), 0)
+            if left:
+                progress(f"left behind: {left}")
+        result.note(**{name: part.figures})
+        result.goals += [replace(goal, figure=f"{name}/{goal.figure}") for goal in part.goals]
     return result
 
 
-def _soak(here: Scene, short: bool, result: Result) -> None:
+def _soak(here: Scene, flags: tuple[str, ...], short: bool, result: Result) -> None:
     broker = here.broker()
     good, bad = _publish(broker, short)
-    consumers = [here.consumer("hostile", "--grace", "1")]
+    consumers = [here.consumer("hostile", "--grace", "1", *flags)]
     if not short:
-        consumers.append(here.consumer("hostile", "--grace", "1", HOSTILE_LOOP="uvloop"))
-    patched = here.consumer("hostile", HOSTILE_PATCH="1")
+        consumers.append(here.consumer("hostile", "--grace", "1", *flags, HOSTILE_LOOP="uvloop"))
+    patched = here.consumer("hostile", *flags, HOSTILE_PATCH="1")
     end = time.monotonic() + (PATIENCE if short else LONGEST)
     while time.monotonic() < end and not until(lambda: _settled(here, broker, good | bad.keys()), 10):
         progress(f"{len(set(here.effects()))} events done, {len(_dead(broker))} dead")
