@@ -11,12 +11,27 @@ from benchmarks.soaks.chaos.soak import plan_of, run
 from benchmarks.soaks.chaos.workloads import WORKLOADS
 
 
-def holds(broker, seed, parts):
-    """``parts``: the workloads and faults for which the seed was chosen."""
-    plan = plan_of(seed, broker)
+def parts_of(plan):
+    features = {
+        "flows": plan.flows,
+        "own_pools": len(plan.pools) < len(plan.consumers),
+        "shared_threads": any(pool.threads > 1 for pool in plan.pools.values()),
+        "one_thread": any(pool.threads == 1 for pool in plan.pools.values()),
+        "no_fork": plan.unforked,
+        "undeclared": any(workload.declared is None for workload in plan.workloads),
+        "recycle": any(workload.recycle_events for workload in plan.workloads),
+        "timed": any(workload.timed for workload in plan.workloads),
+        "hanging": any(workload.hanging for workload in plan.workloads),
+    }
     drawn = {workload.queue for workload in plan.workloads} | {step.fault for step in plan.steps}
-    drawn |= {"flows"} if plan.flows else set()
-    assert drawn >= set(parts.split()), "the generator has changed: choose a seed that draws these"
+    return drawn | {name for name, is_drawn in features.items() if is_drawn}
+
+
+def holds(broker, seed, parts):
+    """``parts``: the workloads, options and faults for which the seed was chosen."""
+    plan = plan_of(seed, broker)
+    assert parts_of(plan) >= set(parts.split()), "the generator has changed: choose a seed that draws these"
+    assert "hanging" not in parts_of(plan), "choose another seed: a time limit of a second may fail on a busy machine"
     result = run(broker, seed=seed)
     assert result.held, result.line()
     assert result.figures["runs"] > 0
@@ -26,8 +41,11 @@ def holds(broker, seed, parts):
 @pytest.mark.parametrize(
     ("seed", "parts"),
     [
-        (4031, "ordered limited once plain kill_publisher kill_executor kill_consumer"),
-        (79625, "flows kill_executor kill_consumer"),
+        (
+            111496,
+            "ordered limited once plain shared_threads recycle timed kill_publisher kill_executor kill_consumer",
+        ),
+        (2723, "flows one_thread undeclared kill_template kill_executor kill_consumer"),
     ],
 )
 def test_a_round_on_sqlite(seed, parts):
@@ -38,9 +56,9 @@ def test_a_round_on_sqlite(seed, parts):
 @pytest.mark.parametrize(
     ("seed", "parts"),
     [
-        (11793, "limited once unique crash_broker kill_consumer"),
-        (30, "once flows cut_over fail_over"),
-        (8, "backlog restore_backup fail_over crash_broker"),
+        (47750, "limited once unique one_thread crash_broker kill_consumer"),
+        (4238, "once flows own_pools shared_threads cut_over fail_over"),
+        (26531, "backlog own_pools no_fork restore_backup fail_over crash_broker"),
     ],
 )
 def test_a_round_on_postgresql(postgres_installed, seed, parts):
@@ -49,7 +67,7 @@ def test_a_round_on_postgresql(postgres_installed, seed, parts):
 
 @pytest.mark.rabbitmq
 def test_a_round_on_rabbitmq(rabbit_installed):
-    holds("rabbitmq", 37802, "backlog limited once slow flows cut_connections kill_relay kill_consumer kill_executor")
+    holds("rabbitmq", 11470, "backlog limited once flows one_thread cut_connections kill_consumer kill_executor")
 
 
 def test_a_seed_always_draws_the_same_plan():
@@ -61,6 +79,7 @@ def test_every_workload_and_fault_is_drawn_and_some_rounds_have_no_fault():
     assert len({workload.queue for plan in plans for workload in plan.workloads}) == len(WORKLOADS)
     assert {step.fault for plan in plans for step in plan.steps} == set(FAULTS)
     assert not all(plan.steps for plan in plans)
+    assert set().union(*map(parts_of, plans)) >= {"no_fork", "one_thread", "undeclared", "recycle", "hanging"}
 
 
 def test_every_operation_of_a_flow_is_drawn():

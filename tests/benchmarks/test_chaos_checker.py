@@ -24,8 +24,8 @@ from benchmarks.soaks.chaos.history import (
     Trouble,
     result_of,
 )
-from benchmarks.soaks.chaos.plan import Plan
-from benchmarks.soaks.chaos.programs import COMPENSATION, TIMED_OUT, Operation, Step
+from benchmarks.soaks.chaos.plan import Plan, Pool
+from benchmarks.soaks.chaos.programs import COMPENSATION, SYNC, TIMED_OUT, Operation, Step
 from benchmarks.soaks.chaos.workloads import Workload
 
 ONE, TWO, PUBLISHER, RELAY = "consumer-1", "consumer-2", "publisher-1", "relay-1"
@@ -36,23 +36,23 @@ class Story:
     """Builds the history of one queue. A run that is done has its effect, and a committed transaction its row."""
 
     def __init__(self, broker="postgresql", **workload):
-        workloads = [Workload(queue="jobs", **workload)]
+        workloads = [Workload(queue="jobs", **{"concurrency": 10, **workload})]
         self.plan = Plan(7, broker, "postgres", workloads, [ONE, TWO], [PUBLISHER], [RELAY], [], [])
         self.state = State(1000)
         self.records = [self.state]
 
-    def publish(self, event, at=0, outcome="committed", **options):
-        self.records.append(Publish(at, event, PUBLISHER, "jobs", **options))
+    def publish(self, event, at=0, outcome="committed", queue="jobs", **options):
+        self.records.append(Publish(at, event, PUBLISHER, queue, **options))
         if outcome is not None:
             self.records.append(Answer(at + 0.01, event, outcome))
         if outcome == "committed" and options.get("transaction"):
             self.state.committed.add(event)
         return self
 
-    def run(self, event, at, until=None, outcome="done", node=ONE, attempt=1):
+    def run(self, event, at, until=None, outcome="done", node=ONE, attempt=1, pid=EXECUTOR, error=""):
         run, until = str(len(self.records)), until or at + 0.5
-        self.records.append(Began(at, event, run, node, EXECUTOR, attempt))
-        self.records.append(Alive(until, run) if outcome == "killed" else Ended(until, run, outcome))
+        self.records.append(Began(at, event, run, node, pid, attempt))
+        self.records.append(Alive(until, run) if outcome == "killed" else Ended(until, run, outcome, error))
         if outcome == "done":
             self.state.effects[event] = self.state.effects.get(event, 0) + 1
         return self
@@ -248,6 +248,94 @@ class TestOrderAndLimits:
         story = self.two(ordered=True).run("a", 1).run("b", 2).fault(Harm.KILL, 2.6, nodes=[ONE])
         assert story.run("a", 20, node=TWO).broken() == ["order"]
         assert story.run("b", 21, node=TWO).broken() == []
+
+
+class TestSizes:
+    def together(self, *pids, pool=None, **workload):
+        """An event runs in each of these executors of one consumer, all at the same time."""
+        story = Story(**workload)
+        story.plan.pools = {ONE: pool} if pool else {}
+        for number, pid in enumerate(pids):
+            story.publish(str(number)).run(str(number), 20, 22, pid=pid)
+        return story
+
+    @pytest.mark.parametrize("pool", [None, Pool(4, 4)])
+    def test_a_declared_size_holds_in_the_consumer_and_in_each_executor(self, pool):
+        size = {"pool": pool, "concurrency": 2, "processes": 2}
+        assert self.together(1, 1, 2, 2, **size).broken() == []
+        assert self.together(1, 1, 2, 2, 3, **size).broken() == ["concurrency"]
+        assert self.together(1, 1, 1, **size).broken() == ["concurrency"]
+
+    def test_other_consumers_and_later_runs_do_not_count(self):
+        story = self.together(1, concurrency=1).publish("a").publish("b")
+        assert story.run("a", 21, node=TWO).run("b", 22).broken() == []
+
+    def test_a_queue_without_a_size_may_use_only_a_shared_pool(self):
+        undeclared = {"concurrency": None, "processes": None}
+        assert self.together(1, 2, **undeclared).broken() == ["concurrency"]
+        assert self.together(1, 2, pool=Pool(2, 1), **undeclared).broken() == []
+
+    @pytest.mark.parametrize("pids", [(1, 1, 1), (1, 1, 2, 2, 3)])
+    def test_a_pool_has_only_so_many_threads(self, pids):
+        assert self.together(*pids[1:], pool=Pool(2, 2)).broken() == []
+        assert self.together(*pids, pool=Pool(2, 2)).broken() == ["threads"]
+
+    def test_all_queues_and_synchronous_flows_share_the_threads(self):
+        story = self.together(1, pool=Pool(1, 1))
+        story.plan.workloads.append(Workload(queue="other"))
+        assert story.publish("a", queue="other").run("a", 21, pid=1).broken() == ["threads"]
+        story = self.together(EXECUTOR, pool=Pool(1, 1)).publish("f", outcome=None, queue=SYNC, operations=[STEP])
+        story.records.append(StepBegan(21, Step("f", (0,)), "step", ONE, EXECUTOR))
+        assert story.broken() == ["threads"]
+
+    @pytest.mark.parametrize(
+        ("pids", "harm", "at", "broken"),
+        [
+            ((1, 2), Harm.KILL_EXECUTOR, 1, []),
+            ((1, 2), Harm.KILL_EXECUTOR, 21, ["threads"]),
+            ((1, 2), Harm.STALL, 1, ["threads"]),
+            ((1, 1), Harm.KILL_EXECUTOR, 1, ["threads"]),
+            ((1, 2, 3), Harm.KILL_EXECUTOR, 1, ["threads"]),
+        ],
+    )
+    def test_after_a_crash_one_suspect_runs_in_addition(self, pids, harm, at, broken):
+        assert self.together(*pids, pool=Pool(1, 1)).fault(harm, at, nodes=[ONE], pid=9).broken() == broken
+
+    def test_a_process_runs_no_more_than_recycle_events(self):
+        story = Story(recycle_events=2).publish("a").publish("b").publish("c")
+        story.run("a", 1, outcome="failed").run("a", 2, attempt=2).run("b", 3, pid=EXECUTOR + 1)
+        assert story.run("c", 4).broken() == ["recycle"]
+        story.plan.workloads[0].recycle_events = 3
+        assert story.broken() == []
+
+
+class TestTimeLimits:
+    def interrupted(self, until, **options):
+        story = Story(max_attempts=1).publish("a", **options).dead("a")
+        return story.run("a", 1, until, "failed", error="TimeLimitReached()")
+
+    def test_an_event_that_hangs_is_interrupted_at_its_own_limit(self):
+        assert self.interrupted(2.1, timeout=1, hangs=True).broken() == []
+        assert self.interrupted(31, timeout=1, hangs=True).broken() == ["time_limit"]
+
+    def test_a_frozen_consumer_is_late(self):
+        assert self.interrupted(31, timeout=1, hangs=True).fault(Harm.EXPIRE, 1.5, 30, [ONE]).broken() == []
+
+    def test_no_event_is_interrupted_before_its_limit(self):
+        assert self.interrupted(2).broken() == ["time_limit"]
+        assert self.interrupted(31).broken() == []
+        assert self.interrupted(31, timeout=120).broken() == ["time_limit"]
+
+    @pytest.mark.parametrize(("until", "broken"), [(2.5, []), (10, ["time_limit"])])
+    def test_a_hard_limit_kills_the_executor(self, until, broken):
+        story = Story(max_attempts=1).publish("a", hard_timeout=1, hangs=True).dead("a", crashes=1)
+        assert story.run("a", 1, until, "killed").broken() == broken
+
+    @pytest.mark.parametrize(("pid", "broken"), [(EXECUTOR, []), (EXECUTOR + 1, ["duplicate"])])
+    def test_only_the_neighbours_in_that_executor_run_again(self, pid, broken):
+        story = Story(max_attempts=1).publish("a", hard_timeout=1, hangs=True).dead("a", crashes=1).publish("b")
+        story.run("a", 1, 2.5, "killed").run("b", 2, 2.5, "killed", pid=pid)
+        assert story.run("b", 3, pid=EXECUTOR + 2).broken() == broken
 
 
 class TestOtherPromises:

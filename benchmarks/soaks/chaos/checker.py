@@ -1,7 +1,7 @@
 """Holds a history against the promises of docs/concepts.md. It is a pure function, with one rule for each promise."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -9,9 +9,12 @@ from . import flow_checker, reasons
 from .events import Event, Round, Run
 from .history import Record, result_of
 from .plan import Plan
+from .programs import SYNC
 
 CLOCKS = 0.05
 """Seconds by which the broker's wall clock may drift from the monotonic one during a delay."""
+USUAL_TIMEOUT = 30.0
+"""The time limit of an event that has none of its own."""
 
 
 class Violation(Struct):
@@ -21,6 +24,7 @@ class Violation(Struct):
 
 
 Findings = Iterator[tuple[str, list[Event]]]
+Runs = list[tuple[Event, Run]]
 
 
 def check(plan: Plan, records: Sequence[Record]) -> list[Violation]:
@@ -127,13 +131,51 @@ def limit(round: Round) -> Findings:
     for workload in round.plan.workloads:
         most = workload.limit or int(workload.ordered or workload.unique)
         for events in round.by_key(workload) if most else []:
-            running: list[tuple[Event, Run]] = []
-            for event, run in sorted(((e, r) for e in events for r in e.runs), key=lambda pair: pair[1].at):
-                running = [*(pair for pair in running if pair[1].until > run.at), (event, run)]
-                if len(running) > most:
-                    counted = [e for e, r in running if not reasons.for_an_overlap(round, e, r, run.at)]
-                    if len(counted) > most:
-                        yield f"{len(counted)} ran at the same time, and {most} may", counted
+            for moment, running in _more_than(most, _runs_of(events)):
+                counted = [e for e, r in running if not reasons.for_an_overlap(round, e, r, moment)]
+                if len(counted) > most:
+                    yield f"{len(counted)} ran at the same time, and {most} may", counted
+
+
+def concurrency(round: Round) -> Findings:
+    """A consumer runs no more events of a queue at a time than ``concurrency`` and ``processes`` allow. A queue that
+    declares neither runs one at a time, except in a shared pool."""
+    for workload in round.plan.workloads:
+        runs = _runs_of(event for event in round.events if event.workload is workload)
+        for node in round.plan.consumers:
+            if workload.declared or node not in round.plan.pools:
+                yield from _beyond(round, node, runs, workload.declared or 1, workload.concurrency or 1)
+
+
+def threads(round: Round) -> Findings:
+    """A shared pool runs no more synchronous workers at a time than it has threads."""
+    runs = _runs_of(round.events)
+    for flow in round.flows:
+        if flow.publish.queue == SYNC:  # its children may be async
+            runs += [(flow, run) for step, its in flow.steps.items() if len(step.place) == 1 for run in its]
+    for node, pool in round.plan.pools.items():
+        yield from _beyond(round, node, runs, pool.processes * pool.threads, pool.threads)
+
+
+def recycle(round: Round) -> Findings:
+    """No process runs more than ``recycle_events`` events of a queue."""
+    processes: dict[tuple[str, str, int], list[Event]] = {}
+    for event, run in _runs_of(round.events):
+        processes.setdefault((event.workload.queue, run.node, run.pid), []).append(event)
+    for (_, _, pid), events in processes.items():
+        if len(events) > (most := events[0].workload.recycle_events or len(events)):
+            yield f"process {pid} ran {len(events)} events, and may run {most}", events
+
+
+def time_limit(round: Round) -> Findings:
+    """An event that hangs is stopped at its own time limit, and no event is interrupted long before its limit."""
+    for event, run in _runs_of(round.events):
+        soft, hard = event.publish.timeout, event.publish.hard_timeout
+        first, last, lasted = soft or hard or USUAL_TIMEOUT, hard or soft or USUAL_TIMEOUT, run.until - run.at
+        if event.publish.hangs and run.until > reasons.interrupted_by(round, run, last):
+            yield f"it ran for {lasted:.1f} s, and its limit is {last:g} s", [event]
+        elif run.error.startswith("TimeLimitReached") and lasted < first - reasons.MARGIN:
+            yield f"it was interrupted after {lasted:.1f} s, and its limit is {first:g} s", [event]
 
 
 def early(round: Round) -> Findings:
@@ -190,12 +232,43 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
     once,
     order,
     limit,
+    concurrency,
+    threads,
+    recycle,
+    time_limit,
     early,
     cancel,
     result,
     left,
     process,
 )
+
+
+def _runs_of(events: Iterable[Event]) -> Runs:
+    return [(event, run) for event in events for run in event.runs]
+
+
+def _more_than(most: int, runs: Runs) -> Iterator[tuple[float, Runs]]:
+    """Yields each moment at which a run begins and more than ``most`` are running, with those runs."""
+    running: Runs = []
+    for event, run in sorted(runs, key=lambda pair: pair[1].at):
+        running = [*(pair for pair in running if pair[1].until > run.at), (event, run)]
+        if len(running) > most:
+            yield run.at, running
+
+
+def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findings:
+    """Finds more than ``each`` runs at a time in one executor of the node, or more than ``total`` in all of them.
+    One suspect may run in addition, alone in its executor."""
+    for _, running in _more_than(min(total, each), [pair for pair in runs if pair[1].node == node]):
+        pids = Counter(run.pid for _, run in running)
+        events = [event for event, _ in running]
+        if max(pids.values()) > each:
+            yield f"an executor of {node} ran {max(pids.values())} at the same time, and may run {each}", events
+        elif len(running) > total:
+            suspect = any(pids[run.pid] == 1 and reasons.for_a_suspect(round, event, run) for event, run in running)
+            if len(running) > total + suspect:
+                yield f"{node} ran {len(running)} at the same time, and may run {total}", events
 
 
 def _replaces(other: Event, event: Event) -> bool:

@@ -12,6 +12,7 @@ from .history import (
     Cancelled,
     Ended,
     Fault,
+    Harm,
     Letter,
     Publish,
     Reached,
@@ -36,6 +37,7 @@ class Run(Struct, eq=False):
     at: float
     until: float
     outcome: str = "killed"
+    error: str = ""
 
 
 class Event(Struct, eq=False):
@@ -81,7 +83,8 @@ class Flow(Event, eq=False):
 
 class Round:
     """``events`` and ``flows`` are in the order of their publishes. ``state`` is the last one that was recorded.
-    ``strays`` are the dead letters of events that no publisher has sent, such as child flows and parallel steps."""
+    ``strays`` are the dead letters of events that no publisher has sent, such as child flows and parallel steps.
+    ``faults`` include the runs that hang until their hard time limit, because each of them kills its executor."""
 
     def __init__(self, plan: Plan, records: Sequence[Record]) -> None:
         self.plan = plan
@@ -126,11 +129,18 @@ class Round:
                     runs[each.run].until = each.at
                 case Ended():
                     runs[each.run].until, runs[each.run].outcome = each.at, each.outcome
+                    runs[each.run].error = each.error
         self.strays: list[Letter] = []
         for letter in self.state.dead:
             (events[letter.id].letters if letter.id in events else self.strays).append(letter)
         self.events = [each for each in events.values() if each.id not in flows and not each.publish.notifies]
         self.flows = list(flows.values())
+        self.faults += [
+            Fault(run.at, run.until, "hard_timeout", Harm.KILL_EXECUTOR, [run.node], run.pid)
+            for event in self.events
+            if event.publish.hangs and event.publish.hard_timeout
+            for run in event.runs
+        ]
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""

@@ -13,7 +13,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from benchmarks.scene import executors_of, kill
+from benchmarks.scene import executors_of, is_template, kill, serving_executors_of
 from testbed.postgres import Postgres, Replica
 from testbed.waiting import eventually
 
@@ -68,6 +68,10 @@ def _is_shared(plan: Plan) -> bool:
     return plan.shared
 
 
+def _forking(plan: Plan) -> list[str]:
+    return [node for node in plan.consumers if node not in plan.unforked]
+
+
 def _a_while(chance: Random) -> None:
     time.sleep(chance.choice((0.2, 1.0, 2.0, 5.0)))
 
@@ -105,11 +109,43 @@ def _kill(stage: Stage, node: str, chance: Random) -> None:
 
 @fault("processes", 3)
 def kill_executor(stage: Stage, chance: Random) -> None:
-    node = chance.choice(stage.plan.consumers)
-    if executors := executors_of(stage.pid(node)):
+    _kill_an_executor(stage, chance.choice(stage.plan.consumers), chance)
+
+
+def _kill_an_executor(stage: Stage, node: str, chance: Random) -> None:
+    if executors := serving_executors_of(stage.pid(node)):
         pid = chance.choice(executors)
         with stage.harming(Harm.KILL_EXECUTOR, [node], pid):
             kill(pid)
+
+
+@fault("processes", 1.5, _forking)
+def kill_template(stage: Stage, chance: Random) -> None:
+    """It runs no events, so its death excuses nothing. Half of the time, the consumer needs it right afterwards."""
+    node, templates = _a_template(stage, chance)
+    with stage.harming(Harm.STALL, [node]):
+        _signal(templates, signal.SIGKILL)
+    if chance.random() < 0.5:
+        _kill_an_executor(stage, node, chance)
+
+
+@fault("processes", 1.5, _forking)
+def freeze_template(stage: Stage, chance: Random) -> None:
+    """The consumer needs a new executor while its template is frozen. Then the template goes on or is killed, or it
+    stays frozen, so that the consumer has to give it up."""
+    node, templates = _a_template(stage, chance)
+    ending = chance.choice((signal.SIGCONT, signal.SIGCONT, signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP))
+    with stage.harming(Harm.STALL, [node], how=f"then {ending.name}"):
+        _signal(templates, signal.SIGSTOP)
+        _kill_an_executor(stage, node, chance)
+        _a_while(chance)
+        _signal(templates, ending)
+
+
+def _a_template(stage: Stage, chance: Random) -> tuple[str, list[int]]:
+    """Returns a consumer that may fork, and the id of its template if it has one."""
+    node = chance.choice(_forking(stage.plan))
+    return node, [pid for pid in executors_of(stage.pid(node)) if is_template(pid)]
 
 
 @fault("processes", 3)

@@ -32,7 +32,7 @@ class Publish(Entry):
     """Recorded before the call. Without an ``Answer``, the publisher was killed and the outcome is unknown.
 
     The start of a flow has its ``operations``. A notification has the flow that it ``notifies``, and its ``key`` is
-    both its value and its ``event_id``."""
+    both its value and its ``event_id``. An event that ``hangs`` ends only by its time limit."""
 
     event: str
     node: str
@@ -43,6 +43,9 @@ class Publish(Entry):
     transaction: bool = False
     operations: list[Operation] = []
     notifies: str = ""
+    timeout: float | None = None
+    hard_timeout: float | None = None
+    hangs: bool = False
 
 
 class Answer(Entry):
@@ -106,7 +109,7 @@ class Alive(Entry):
 
 class Ended(Entry):
     """``postponed``: it raised ``Retry``, which is no attempt. ``skipped``: ``once=True`` knew the event and did not
-    call the worker. ``aborted``: Postroom interrupted it."""
+    call the worker. ``aborted``: Postroom interrupted it. A run that reaches its soft time limit has ``failed``."""
 
     run: str
     outcome: Literal["done", "failed", "buried", "postponed", "skipped", "aborted"]

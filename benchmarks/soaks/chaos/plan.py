@@ -5,7 +5,7 @@ from random import Random
 from msgspec import Struct
 
 from .programs import FlowLoad, draw_load
-from .workloads import WORKLOADS, Workload
+from .workloads import WORKLOADS, Workload, vary_execution
 
 FILE = "plan.json"
 
@@ -18,9 +18,21 @@ class Step(Struct):
     seed: int
 
 
+class Pool(Struct, frozen=True):
+    """The pool that all queues of a consumer share: its processes, and the threads in each."""
+
+    processes: int
+    threads: int
+
+
+SMALL_POOLS = (Pool(1, 1), Pool(2, 1), Pool(3, 1), Pool(1, 2), Pool(2, 2))
+LARGE_POOLS = (Pool(1, 8), Pool(2, 4), Pool(3, 8))
+
+
 class Plan(Struct):
     """``database`` is the application's. ``pooled``: the nodes that connect through PgBouncer. Half of the rounds
-    have ``flows`` beside their workloads."""
+    have ``flows`` beside their workloads. Some consumers have shared ``pools``, and the ``unforked`` ones import the
+    application in each executor."""
 
     seed: int
     broker: str
@@ -32,6 +44,8 @@ class Plan(Struct):
     pooled: list[str]
     steps: list[Step]
     flows: FlowLoad | None = None
+    pools: dict[str, Pool] = {}
+    unforked: list[str] = []
 
     @property
     def nodes(self) -> list[str]:
@@ -41,6 +55,12 @@ class Plan(Struct):
     def shared(self) -> bool:
         """Whether the application's database is the broker. Otherwise transactions publish through the outbox."""
         return (self.broker, self.database) == ("postgresql", "postgres")
+
+    def flags(self, consumer: str) -> list[str]:
+        """Returns the options of ``process_queue`` that were drawn for this consumer."""
+        pool = self.pools.get(consumer)
+        size = [] if pool is None else ["--processes", str(pool.processes), "--threads", str(pool.threads)]
+        return size + ["--no-fork"] * (consumer in self.unforked)
 
 
 def draw(seed: int, broker: str) -> Plan:
@@ -64,6 +84,12 @@ def draw(seed: int, broker: str) -> Plan:
         plan.pooled = sorted(chance.sample(plan.nodes, chance.randint(1, len(plan.nodes))))
     if chance.random() < 0.5:
         plan.flows = draw_load(chance)
+    has_slow_jobs = any(workload.queue == "slow" for workload in plan.workloads)
+    sizes = LARGE_POOLS if has_slow_jobs else SMALL_POOLS + LARGE_POOLS
+    plan.pools = {node: chance.choice(sizes) for node in plan.consumers if chance.random() < 0.6}
+    plan.unforked = [node for node in plan.consumers if chance.random() < 0.15]
+    for workload in plan.workloads:
+        vary_execution(workload, chance, all_fork=not plan.unforked)
     return plan
 
 

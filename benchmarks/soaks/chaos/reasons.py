@@ -3,6 +3,8 @@
 A fault explains something only if it hit a process that could have had this event at that time.
 """
 
+from collections.abc import Container
+
 from .events import Event, Flow, Round, Run
 from .history import Fault, Harm
 
@@ -46,6 +48,22 @@ def for_an_overlap(round: Round, event: Event, run: Run, moment: float) -> list[
         for fault in round.faults
         if fault.at < moment and _voids(round, fault, event, run) and _may_overlap(round, fault, run, moment)
     ]
+
+
+def for_a_suspect(round: Round, event: Event, run: Run) -> list[Fault]:
+    """The faults after which this run may have been in the executor for suspects, which is not part of the pool."""
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm not in (Harm.STALL, Harm.STOP)
+        and fault.at < run.at
+        and any(event.publish.at < _settled(round, node, fault.until) for node in fault.nodes)
+    ]
+
+
+def interrupted_by(round: Round, run: Run, limit: float) -> float:
+    """When the run's consumer has certainly enforced this time limit."""
+    return _settled(round, run.node, run.at + limit, (Harm.STALL, Harm.EXPIRE))
 
 
 def for_a_late_repeat(round: Round, event: Event, run: Run) -> list[Fault]:
@@ -201,12 +219,12 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
     return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
 
 
-def _settled(round: Round, node: str, moment: float) -> float:
+def _settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:
     """When the broker certainly knows what the node did at ``moment``. Faults that hold the node up put that off."""
     deadline = moment + MARGIN
     locks_all = "sqlite" in (round.plan.broker, round.plan.database)  # a frozen process may hold the file's lock
     for fault in sorted(round.faults, key=lambda fault: fault.at):
         holds_up = node in fault.nodes or (locks_all and fault.harm in (Harm.STALL, Harm.EXPIRE))
-        if holds_up and fault.at < deadline:
+        if holds_up and fault.harm in harms and fault.at < deadline:
             deadline = max(deadline, fault.until + MARGIN)
     return deadline

@@ -26,6 +26,7 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         f"  repeat: {command(plan)}",
         f"  logs and history: {folder}",
         f"  database: {plan.database}; nodes: {' '.join(plan.nodes)}; behind PgBouncer: {plan.pooled or 'none'}",
+        *(f"  {node}: {' '.join(flags)}" for node in plan.consumers if (flags := plan.flags(node))),
         *(f"  workload: {_options(each)}" for each in plan.workloads),
         f"  flows: {plan.flows}",
     ]
@@ -57,7 +58,8 @@ def _options(workload: Workload) -> str:
 def _story(event: Event, zero: float) -> Iterator[tuple[float, str]]:
     publish = event.publish
     options = [f"key {publish.key}"] + [f"delay {publish.delay}"] * bool(publish.delay) + ["urgent"] * publish.urgent
-    options += ["in a transaction"] * publish.transaction
+    options += ["in a transaction"] * publish.transaction + ["hangs"] * publish.hangs
+    options += [f"{name} {limit}" for name in ("timeout", "hard_timeout") if (limit := getattr(publish, name))]
     yield publish.at, f"{publish.node} publishes to {publish.queue}: {', '.join(options)}"
     if event.answer:
         yield event.answer.at, f"{event.answer.outcome} {event.answer.error}"

@@ -161,6 +161,7 @@ class Stage(ExitStack):
             "consumer": ("postroom", "process_queue", "--all", "--verbose", "--app", "django"),
             "relay": ("postroom", "relay", "--app", "django"),
         }[node.partition("-")[0]]
+        arguments += tuple(self.plan.flags(node))
         with self._starting:
             self._processes[node] = self._scene.start("-m", *arguments, log=node, **self._environment(node))
 

@@ -17,22 +17,33 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     unique: bool = False
     once: bool = False
     keep_results: bool = False
-    concurrency: int = 1
-    processes: int = 1
+    concurrency: int | None = 1
+    processes: int | None = 1
     prefetch: int | None = None
+    recycle_events: int | None = None
 
     # Publishers draw from these: the keys, how many events they publish together, and the seconds that one takes.
     keys: int = 1
     together: tuple[int, ...] = (1, 1, 2, 4)
     work: tuple[float, ...] = (0.0, 0.01, 0.05, 0.3)
 
-    # Probabilities. ``bulks``: that a step begins with a ``queue_json_publish_many``.
+    # Probabilities. ``bulks``: that a step begins with a ``queue_json_publish_many``. ``timed``: that an event has
+    # time limits of its own. ``hanging``: that it has a short one, and never ends by itself.
     bulks: float = 0.0
     transactions: float = 0.0
     delayed: float = 0.0
     urgent: float = 0.0
     failing: float = 0.0
     cancelled: float = 0.0
+    timed: float = 0.0
+    hanging: float = 0.0
+
+    @property
+    def declared(self) -> int | None:
+        """How many events the declaration lets one consumer run at a time, or None if it has no size."""
+        if self.concurrency is None and self.processes is None:
+            return None
+        return (self.concurrency or 1) * (self.processes or 1)
 
 
 def plain(chance: Random) -> Workload:
@@ -96,6 +107,18 @@ def backlog(chance: Random) -> Workload:
         transactions=chance.choice((0, 0, 0.3)),
         urgent=0.8,
     )
+
+
+def vary_execution(workload: Workload, chance: Random, all_fork: bool) -> None:
+    """Draws how the workload's events are run. Without forks, each new executor imports Django again."""
+    is_backlog = workload.queue == "backlog"
+    if workload.queue != "slow" and chance.random() < 0.3:  # one thread would take minutes for the slow jobs
+        workload.concurrency = workload.processes = None
+    if chance.random() < 0.3:
+        workload.recycle_events = chance.choice((1, 3, 10) if all_fork else (10, 20)) * (30 if is_backlog else 1)
+    workload.timed = chance.choice((0, 0.3))
+    if not workload.once and not is_backlog:  # on SQLite, once=True would lock the database all the time
+        workload.hanging = chance.choice((0, 0, 0.04))
 
 
 def _any(chance: Random, queue: str, concurrencies: tuple[int, ...] = (1, 2, 4)) -> Workload:

@@ -42,12 +42,17 @@ MOST_BULKS = 10
 MOST_REQUEUES = 4
 """For the workloads, and as many again for flows."""
 FLOWS_PER_STEP = 0.4
+LONG_LIMITS = ({"timeout": 120.0}, {"hard_timeout": 120.0}, {"timeout": 120.0, "hard_timeout": 150.0})
+"""Time limits that no event reaches, even during the longest freeze."""
+SHORT_LIMITS = ({"timeout": 1.0}, {"timeout": 1.0}, {"hard_timeout": 1.0}, {"timeout": 1.0, "hard_timeout": 1.5})
+MOST_HANGING = 3
 
 Send = Callable[[str], None]
 """Records and publishes something under the given id."""
 
 chance = Random(f"{PLAN.seed} {NODE}")
 bulks = itertools.count()
+hung = itertools.count()
 requeues: dict[bool, list[subprocess.Popen[bytes]]] = {False: [], True: []}
 """The processes that have requeued events, and those that have requeued flows."""
 planned: list[tuple[float, Callable[[], object]]] = []
@@ -176,8 +181,14 @@ def publish(workload: Workload, event: str) -> None:
         job.failures, job.buries = chance.choice((1, 1, 2, workload.max_attempts)), chance.random() < 0.15
     delay = chance.choice((0.3, 1.0, 2.5)) if chance.random() < workload.delayed else 0.0
     urgent = chance.random() < workload.urgent
-    write(Publish(time.monotonic(), event, NODE, workload.queue, job.key, delay, urgent, connection.in_atomic_block))
-    queue_json_publish(QUEUES[workload.queue], job, event_id=event, delay=delay, urgent=urgent)
+    limits: dict[str, Any] = chance.choice(LONG_LIMITS) if chance.random() < workload.timed else {}
+    if hangs := chance.random() < workload.hanging and next(hung) < MOST_HANGING:
+        limits = chance.choice(SHORT_LIMITS)
+        job.work, job.stubborn = 3600.0, "hard_timeout" in limits
+    options = {"delay": delay, "urgent": urgent, **limits}
+    atomic = connection.in_atomic_block
+    write(Publish(time.monotonic(), event, NODE, workload.queue, job.key, transaction=atomic, hangs=hangs, **options))
+    queue_json_publish(QUEUES[workload.queue], job, event_id=event, **options)
 
 
 def start_flow(queue: str, operations: list[Operation], event: str) -> None:

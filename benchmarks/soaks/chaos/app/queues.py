@@ -17,12 +17,14 @@ PLAN = msgspec.json.decode((folder() / plan.FILE).read_bytes(), type=plan.Plan)
 
 
 class Job(Struct):
-    """It takes ``work`` seconds. Until it is requeued, ``failures`` attempts fail, or it ``buries`` itself."""
+    """It takes ``work`` seconds. Until it is requeued, ``failures`` attempts fail, or it ``buries`` itself. If it is
+    ``stubborn``, it ignores its soft time limit."""
 
     key: str
     work: float
     failures: int = 0
     buries: bool = False
+    stubborn: bool = False
 
 
 def repaired(event: str) -> Path:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from benchmarks.soaks.chaos.history import Ended, write
-from postroom import Bury, Retry
+from postroom import Bury, Retry, TimeLimitReached
 
 
 class PlannedError(Exception):
@@ -18,7 +18,12 @@ def recording_the_end(run: str, was_called: Callable[[], bool] = lambda: True) -
     try:
         yield
     except BaseException as error:
-        outcomes = {Bury: "buried", Retry: "postponed", Exception: "failed", BaseException: "aborted"}
+        outcomes = {
+            Bury: "buried",
+            Retry: "postponed",
+            (Exception, TimeLimitReached): "failed",
+            BaseException: "aborted",
+        }
         outcome = next(outcome for kind, outcome in outcomes.items() if isinstance(error, kind))
         write(Ended(time.monotonic(), run, outcome, repr(error)[:200]))
         raise

@@ -1,5 +1,6 @@
 """One worker for all queues, and the middleware that records its runs."""
 
+import contextlib
 import os
 import secrets
 import threading
@@ -9,7 +10,7 @@ from collections.abc import Iterator
 from django.db import connection
 
 from benchmarks.soaks.chaos.history import Alive, Began, Trouble, result_of, write
-from postroom import Bury, Event, around_consume, assign_queue, current_event
+from postroom import Bury, Event, TimeLimitReached, around_consume, assign_queue, current_event
 
 from . import flows  # noqa: F401 - it declares the flows
 from .models import Effect
@@ -38,8 +39,9 @@ def work(job: Job) -> str:
     running.called = True
     end = time.monotonic() + job.work
     while (left := end - time.monotonic()) > 0:
-        time.sleep(min(left, 0.1))
-        write(Alive(time.monotonic(), running.run))
+        with contextlib.suppress(TimeLimitReached) if job.stubborn else contextlib.nullcontext():
+            time.sleep(min(left, 0.1))
+            write(Alive(time.monotonic(), running.run))
     if not repaired(event.id).exists():
         if job.buries:
             raise Bury("as planned")
@@ -66,6 +68,7 @@ for workload in PLAN.workloads:
         concurrency=workload.concurrency,
         processes=workload.processes,
         prefetch=workload.prefetch,
+        recycle_events=workload.recycle_events,
         once=workload.once,
         keep_results=3600 if workload.keep_results else None,
     )(work)
