@@ -66,7 +66,7 @@ def _outlast(here: Scene, node: RabbitNode, patience: int, result: Result) -> No
     done = until(lambda: set(ids) <= set(here.effects()), longest)
     took = time.monotonic() - started
     broker = here.broker()
-    emptied = until(lambda: _in_queue(here, node) == "[{messages,0}]", longest)
+    emptied = until(lambda: _in_queue(here, node) == 0, longest)
     statuses = here.stop(consumers)
     log = here.log()
     begun = Counter(here.effects("begun"))
@@ -93,11 +93,13 @@ def _outlast(here: Scene, node: RabbitNode, patience: int, result: Result) -> No
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
 
 
-def _in_queue(here: Scene, node: RabbitNode) -> str:
-    """The events that wait or are in hand: one that was handed out again may be done a second time."""
+def _in_queue(here: Scene, node: RabbitNode) -> int:
+    """The events that wait or are in hand: one that was handed out again may be done a second time. It asks
+    the queue itself, because RabbitMQ's statistics lag behind by seconds."""
     vhost = unquote(urlsplit(here.url).path[1:])
     look = f'rabbit_amqqueue:lookup({{resource, <<"{vhost}">>, queue, <<"long">>}})'
-    return node.evaluate(f"{{ok, Queue}} = {look}, rabbit_amqqueue:info(Queue, [messages])").replace(" ", "")
+    count = "ra:consistent_query(amqqueue:get_pid(Queue), {rabbit_fifo, query_messages_total, []})"
+    return int(node.evaluate(f"{{ok, Queue}} = {look}, {{ok, Count, _}} = {count}, Count"))
 
 
 def _consumer(here: Scene, queue: str, url: str) -> "subprocess.Popen[bytes]":
