@@ -212,15 +212,18 @@ def _close(kept: _Kept) -> None:
 
 
 def _close_when_due() -> None:
-    while _idle and _closing.acquire(blocking=False):  # or another thread does it already
+    """Closes connections that stay idle, until there are none. It waits before its first look, because a busy worker
+    has already taken its connection again, and would otherwise start a thread for each event."""
+    while _closing.acquire(blocking=False):  # or another thread does it already
         try:
-            while _idle:
-                sleep(0.5)
-                for kept in _idle.copy():
-                    if time.monotonic() - kept.since >= MAX_IDLE:
-                        _close(kept)
+            sleep(0.5)
+            for kept in _idle.copy():
+                if time.monotonic() - kept.since >= MAX_IDLE:
+                    _close(kept)
         finally:
             _closing.release()
+        if not _idle:
+            return
 
 
 def _when_connected(connection: Any, **kwargs: Any) -> None:
