@@ -31,6 +31,10 @@ def test_fifty_milliseconds_are_handed_ahead(mean: float | None, most: int) -> N
     assert ahead(mean) == most
 
 
+def test_each_slot_gets_work_ahead_unless_events_are_long() -> None:
+    assert (ahead(0.1, 50), ahead(1.0, 50)) == (25, 0)
+
+
 def test_one_slow_event_stops_hoarding_and_many_fast_ones_begin_it_again() -> None:
     mean = smooth(None, 0.1, 100)
     assert mean == pytest.approx(0.001)

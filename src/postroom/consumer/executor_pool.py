@@ -359,7 +359,7 @@ class ExecutorPool:
             ahead = executor.load[queue.name] - slots
             if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
                 mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
-                if mean * ahead > MAX_WAIT_AHEAD:
+                if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
                     queue.mean = mean  # so that they are not sent ahead again
                     executor.send(Recall(queue.name))
 

@@ -255,7 +255,7 @@ class QueueState:
             return size if load <= ahead else 0
         if self.throttling is not None:  # what is sent ahead would count as running
             return slots - load
-        most = slots + prefetch.ahead(self.mean)
+        most = slots + prefetch.ahead(self.mean, slots)
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 

@@ -7,6 +7,7 @@ from msgspec import Struct
 
 HELD_SECONDS = 1.0
 AHEAD_SECONDS = 0.05
+MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
 MAX_HELD = 500
 MAX_AHEAD = 500
 HALF_LIFE = 15.0
@@ -24,12 +25,12 @@ def held(mean: float | None, slots: int) -> int:
     return max(slots, min(MAX_HELD, wanted))
 
 
-def ahead(mean: float | None) -> int:
-    """Returns how many events an executor gets beyond its slots: about 50 ms of work. So the executor never waits for
-    the consumer, and few events wait behind a slow one."""
-    if mean is None:
+def ahead(mean: float | None, slots: int = 1) -> int:
+    """Returns how many events an executor gets beyond its ``slots``: about 50 ms of work for each. So the executor
+    never waits for the consumer, and few events wait behind a slow one."""
+    if mean is None or mean > MAX_MEAN_AHEAD:
         return 0
-    return min(MAX_AHEAD, int(AHEAD_SECONDS / max(mean, 1e-6)))
+    return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
 
 
 def smooth(mean: float | None, seconds: float, events: int) -> float:
