@@ -35,6 +35,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "jobs that wait 100 ms, in 50 async tasks: share of the possible rate": ("waiting/async/share", SHARE),
         "14 queues on 4 processes: memory": ("size/postroom/mb", MEGABYTES),
         "14 queues on 4 processes: CPU time of the start": ("size/postroom/cpu", SECONDS),
+        "the same, started by `manage.py`": ("size/postroom by manage.py/cpu", SECONDS),
         "Celery with 4 processes: memory": ("size/celery/mb", MEGABYTES),
         "Celery with 4 processes: CPU time of the start": ("size/celery/cpu", SECONDS),
     },
