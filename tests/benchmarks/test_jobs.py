@@ -2,14 +2,14 @@
 
 import pytest
 
-from benchmarks.speed import jobs
-
 
 @pytest.mark.slow
 @pytest.mark.postgres
 @pytest.mark.usefixtures("postgres_installed")
-@pytest.mark.parametrize("row", jobs.ROWS)
+@pytest.mark.parametrize("row", ["orm", "waiting", "size"])
 def test_each_job_runs_once_and_is_measured(row: str) -> None:
+    from benchmarks.speed import jobs  # not at collection, because its import assigns a worker
+
     result = jobs.run(short=True, row=row, peers=[])
     assert result.goals
     assert all(goal.value > 0 for goal in result.goals), result.line()

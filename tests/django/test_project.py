@@ -403,7 +403,7 @@ def test_deploy(migrated: Site) -> None:
     assert program["environment"].startswith('DJANGO_SETTINGS_MODULE="conf.settings"')
     migrated.manage("postroom", "publish", "invites", '{"email": "a@x"}')
     with migrated.running(*command, cwd=folder):
-        eventually(lambda: migrated.guests() == [("a@x", False)])
+        eventually(lambda: migrated.guests() == [("a@x", True)])
     assert f"ReadWritePaths=-{migrated.data}\n" in migrated.manage("postroom", "deploy", "systemd")
     assert f"{PROJECT / 'manage.py'} postroom check queues" in migrated.manage("postroom", "deploy", "cron")
     staging = migrated.data / "shop" / "settings" / "staging.py"

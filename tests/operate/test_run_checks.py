@@ -128,7 +128,7 @@ def hang():
     workers.write_text(hangs + text + "    if event.team == 15:\n        hang()\n")
     invites = project.invites
     event = project.ok("publish", invites, '{"email": "a@example.com", "team": 15}').strip()
-    consumer = project.start("process_queue", "--queue", invites, "--grace", str(PATIENCE))
+    consumer = project.start("process_queue", "--queue", invites, "--grace", str(PATIENCE), "--kill-after", "600")
     try:
         eventually(lambda: check(project, "worker").status == 1, consumer)
         said = check(project, "worker").out
