@@ -28,8 +28,9 @@ def test_no_descriptor_is_left_of_a_dead_executor(stage: Stage) -> None:
 def test_descriptors_are_not_inherited(stage: Stage) -> None:
     """An executor has its socket, its page, the broker it publishes to, and nothing of its consumer's."""
     consumer = stage.consumer("--queue", "two")
-    stage.publish("two", {"n": 0}, {"n": 1})
-    stage.until(lambda: len(stage.ns()) == 2)
+    stage.publish("two", {"do": "gate"}, {"do": "gate"})
+    # Both have started then. A fresh fork has yet to close the socket of its template.
+    stage.until(lambda: len({effect["pid"] for effect in stage.effects("begin")}) == 2)
     for executor in children(consumer.pid):
         opened = {str(link.readlink()) for link in Path(f"/proc/{executor}/fd").iterdir()}
         assert not any("postroom.db" in name for name in opened)
