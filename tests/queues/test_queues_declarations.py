@@ -339,11 +339,6 @@ def test_once() -> None:
 
     options = registry.assignments()["once"].options
     assert (options.once, options.using) == (True, "other")
-    with pytest.raises(DeclarationError, match="'once_async': an async function cannot be once=True"):
-
-        @assign_queue("once_async", once=True)
-        async def book_async(event: Any) -> None: ...
-
     with pytest.raises(DeclarationError, match="'using': using='other' says where once=True records; give both"):
 
         @assign_queue("using", using="other")

@@ -28,11 +28,18 @@ class Once(Extension):
         self._inboxes: dict[str, Inbox] = {}  # of the workers that have started
 
     def check(self, queue: str) -> None:
-        """Raises DeclarationError if the application has no database for the records."""
-        _inbox(queue)
+        """Raises DeclarationError if the application has no database for the records, or one that cannot serve an
+        async worker."""
+        is_django = type(_inbox(queue)).__module__.startswith("postroom.django")
+        if is_django and registry.assignments()[queue].kind.is_async:
+            raise DeclarationError(
+                f"queue {queue!r}: an async worker cannot be once=True, as Django has no async transactions; "
+                "use a plain function"
+            )
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
+        self.check(queue)
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
 

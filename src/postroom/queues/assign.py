@@ -31,6 +31,14 @@ class WorkerKind(StrEnum):
     FUNCTION = "function"
     ASYNC = "async"
 
+    @property
+    def is_async(self) -> bool:
+        return self is WorkerKind.ASYNC
+
+    @property
+    def is_batch(self) -> bool:
+        return self is WorkerKind.BATCH
+
 
 class Options(Struct, frozen=True, kw_only=True):
     """The options of ``assign_queue`` that say how a worker is run. A consumer gets them as MessagePack."""
@@ -104,18 +112,18 @@ class AssignQueue(_OtherOptions, frozen=True):
     - ``retry_rules``: overrides the queue's ``max_attempts`` and ``backoff`` for certain exceptions and their
       subclasses. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the event at once.
     - ``keep_results``: seconds for which ``event_status`` knows the worker's result, which must be JSON, or why the
-      event was buried. Results are stored in the broker, or with RabbitMQ in Django's database.
-    - ``once``: in Django, deduplicates events by their id. See below.
-    - ``using``: the alias of the database for ``once``, by default "default".
+      event was buried. Results are stored in the broker, or with RabbitMQ in the application's database.
+    - ``once``: deduplicates events by their id, in a database of Django or SQLAlchemy. See below.
+    - ``using``: the name of the database for ``once``, if it is not the application's default one.
 
     With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
     is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
     however often the event is delivered. An exception rolls the record back too, so retries, halves of a batch and
     requeued dead letters do run. This does not cover emails, files, other databases or calls to other services;
-    ``on_commit`` callbacks, which run at most once; an event that is published under two ids; or an id that returns
-    after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web requests that
-    write fail after 5 seconds, so do slow work in another worker. Async functions cannot use ``once``, because Django
-    has no async transactions, and requests are refused.
+    callbacks after the commit, which run at most once; an event that is published under two ids; or an id that
+    returns after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web
+    requests that write fail after 5 seconds, so do slow work in another worker. An async worker can use ``once`` with
+    SQLAlchemy, but not with Django, which has no async transactions. Requests are refused.
 
     Raises DeclarationError.
     """
@@ -333,10 +341,5 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
     if kind == WorkerKind.BATCH and options.prefetch is not None and options.prefetch < options.batch_size:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
-    if kind == WorkerKind.ASYNC and options.once:
-        raise DeclarationError(
-            f"queue {name!r}: an async function cannot be once=True, as Django has no async transactions; "
-            "use a plain function"
-        )
     if options.using is not None and not options.once:
         raise DeclarationError(f"queue {name!r}: using={options.using!r} says where once=True records; give both")
