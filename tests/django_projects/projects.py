@@ -124,8 +124,10 @@ def _options(project: DjangoProject) -> list[str]:
 
 
 def _python_path(project: DjangoProject) -> str:
-    """Our test helpers are importable, except in a project that has its own folder called ``tests``."""
-    return str(project.folder) if project.tests == "tests" else f"{project.folder}{os.pathsep}{ROOT}"
+    """Returns the path of a project's tests. It has this checkout's Postroom, whichever is installed, and our test
+    helpers, except in a project that has its own folder called ``tests``."""
+    helpers = [] if project.tests == "tests" else [ROOT]
+    return os.pathsep.join(map(str, [project.folder, *helpers, ROOT / "src"]))
 
 
 @contextlib.contextmanager
