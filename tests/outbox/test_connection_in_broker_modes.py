@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from postroom import Queue, cancel_event, configure, queue_json_publish
 from postroom.brokers.base import Broker
 from postroom.errors import OutboxError
-from postroom.outbox.dialect import schema
+from postroom.outbox.tables import statements
 from postroom.runtime import runtime
 from testbed.database import Database
 from testbed.postgres import Postgres
@@ -30,7 +30,7 @@ def address(database: Database, postgres_server: Postgres) -> str:
 
 def create_outbox(address: str) -> None:
     with psycopg.connect(address) as connection:
-        for statement in schema("postgresql"):
+        for statement in statements("postgresql"):
             connection.execute(statement)
 
 

@@ -11,7 +11,7 @@ import pytest
 from postroom import Queue, configure, queue_json_publish
 from postroom.errors import OutboxError
 from postroom.outbox.database import DELETE_TIMEOUT
-from postroom.outbox.dialect import schema
+from postroom.outbox.tables import statements
 from postroom.runtime import runtime
 from postroom.testing.room import Room, open_room
 
@@ -36,7 +36,7 @@ def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Queue[int]
 @pytest.fixture
 def session(jobs: Queue[int]) -> Iterator[sqlite3.Connection]:
     with contextlib.closing(connect()) as connection:
-        for statement in schema("sqlite"):
+        for statement in statements("sqlite"):
             connection.execute(statement)
         yield connection
 

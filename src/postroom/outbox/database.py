@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,8 @@ from postroom.brokers.sqlite.beside import share
 from postroom.errors import OutboxError
 from postroom.threads import sleep
 
-from .dialect import NOW, OUTBOX, RELAY, Dialect, schema
+from . import tables
+from .dialect import NOW, OUTBOX, RELAY, Dialect
 from .rows import Row, place_of, row
 
 DELETE_TIMEOUT = 60.0
@@ -135,8 +136,9 @@ class Database:
         return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
     def create_tables(self) -> None:
-        for statement in schema(self.dialect.vendor):
-            self.do(statement)
+        """Creates those of Postroom's tables that are missing."""
+        with self._transaction("BEGIN") if self.dialect.vendor == "postgresql" else nullcontext():
+            tables.create(self.dialect.vendor, self.do)
 
     def queues(self) -> list[str]:
         # Each query jumps to the next queue in the index, however many rows there are.

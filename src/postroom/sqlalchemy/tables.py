@@ -1,0 +1,40 @@
+"""Creates Postroom's tables through SQLAlchemy."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+
+from postroom.errors import PostroomError
+from postroom.outbox import tables
+from postroom.outbox.dialect import SQLALCHEMY_VENDORS, SUPPORTED
+
+
+def create_tables(bind: Connection | Engine) -> None:
+    """Creates those of Postroom's tables that the database lacks: the outbox, the inbox and the results.
+
+    An engine commits, and a connection leaves that to its caller. In async code, write
+    ``await connection.run_sync(create_tables)``. If nothing is missing, this costs one query and needs no privilege.
+    Raises PostroomError for an unsupported database. SQLAlchemy's errors pass through."""
+    if isinstance(bind, Engine):
+        with bind.begin() as connection:
+            create_tables(connection)
+        return
+    if not isinstance(bind, Connection):
+        raise PostroomError(
+            f"create_tables() takes an Engine or a Connection, not {type(bind).__name__}. In async code, write: "
+            "async with engine.begin() as connection: await connection.run_sync(create_tables)"
+        )
+
+    def execute(statement: str) -> Sequence[Any]:
+        result = bind.exec_driver_sql(statement)
+        return result.all() if result.returns_rows else ()
+
+    tables.create(vendor_of(bind.dialect.name), execute)
+
+
+def vendor_of(dialect: str) -> str:
+    """Returns Postroom's name for one of SQLAlchemy's dialects. Raises PostroomError if it is not supported."""
+    if dialect not in SQLALCHEMY_VENDORS:
+        raise PostroomError(f"Postroom has no tables for {dialect}, but for {SUPPORTED}")
+    return SQLALCHEMY_VENDORS[dialect]
