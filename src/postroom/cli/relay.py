@@ -18,7 +18,7 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument(
         "--create-tables",
         action="store_true",
-        help="create Postroom's tables in the database if they are missing, and end (in Django use manage.py migrate)",
+        help="create Postroom's tables if they are missing, and end (in Django use manage.py migrate)",
     )
 
 
