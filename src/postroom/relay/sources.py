@@ -41,25 +41,27 @@ def _of_setting(wanted: str) -> Source:
     except (ImportError, AttributeError) as error:
         raise SettingsError(f"the setting outbox is {wanted!r}: {error}") from error
 
-    def open_it() -> Database:
-        try:
-            connection = connect()
-            # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
-            drivers = getattr(connection, "dbapi_connection", connection)
-            dialect = dialect_of(drivers)
-            restore = _to_autocommit(drivers, dialect)
-        except Exception as error:
-            raise OutboxError(f"{wanted} opened no connection to the outbox: {error}") from error
+    return Source(wanted, lambda: opened_with(wanted, connect))
 
-        def close() -> None:
-            # A pool gets its connection back as the application expects it. It throws a broken one away.
-            with suppress(dialect.error):
-                restore()
-            connection.close()
 
-        return Database(wanted, connection, dialect, close)
+def opened_with(name: str, connect: Callable[[], Any]) -> Database:
+    """Opens an outbox on the DB-API connection that ``connect`` returns. Raises OutboxError."""
+    try:
+        connection = connect()
+        # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
+        drivers = getattr(connection, "dbapi_connection", connection)
+        dialect = dialect_of(drivers)
+        restore = _to_autocommit(drivers, dialect)
+    except Exception as error:
+        raise OutboxError(f"{name} opened no connection to the outbox: {error}") from error
 
-    return Source(wanted, open_it)
+    def close() -> None:
+        # A pool gets its connection back as the application expects it. It throws a broken one away.
+        with suppress(dialect.error):
+            restore()
+        connection.close()
+
+    return Database(name, connection, dialect, close)
 
 
 def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:

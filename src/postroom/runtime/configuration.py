@@ -51,6 +51,11 @@ class Configuration:
         self.database = database or self.database
         self.version = next(_versions)
 
+    def use_database(self, database: ApplicationDatabase) -> None:
+        """Replaces the application's database, and keeps its settings."""
+        self.database = database
+        self.version = next(_versions)
+
     def override(self, flags: Mapping[str, object]) -> None:
         """Adds settings from a command's flags. The value None removes one."""
         self._flags = {**self._flags, **flags}
@@ -124,7 +129,8 @@ class Configuration:
         """Returns the URL for ``database`` or ``database:NAME``, and ``Settings.for_tests``. Raises SettingsError."""
         if self.database is None:
             raise SettingsError(
-                'the broker "database" is that of a Django project; here write postgresql://user@host/database'
+                'the broker "database" is that of a Django project, or the one passed to postroom.sqlalchemy.bind(); '
+                "without either, write postgresql://user@host/database"
             )
         return self.database.broker_url(broker.partition(":")[2])
 

@@ -1,7 +1,7 @@
 """What Postroom needs from the application's database: to join a transaction, to record an id once, and to keep
 results.
 
-``postroom.django`` implements it. In other programs ``Runtime.database`` is None.
+``postroom.django`` and ``postroom.sqlalchemy`` implement it. In other programs ``Runtime.database`` is None.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

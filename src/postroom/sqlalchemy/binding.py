@@ -1,0 +1,190 @@
+"""The application's engines and session factories, as they were passed to ``bind``."""
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import URL, Connection, Engine, create_engine
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+
+from postroom.errors import SettingsError
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # they need greenlet, which is optional
+
+_BLOCKING_DRIVERS: Final = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql", "mariadb": "pymysql"}
+_ONLY_ASYNCPG: Final = ("prepared_statement_cache_size", "statement_cache_size", "command_timeout", "async_fallback")
+
+
+class Binding:
+    """One database, which the application uses with blocking code, with async code, or with both.
+
+    The engines are looked up when they are needed, because a factory may be configured after ``bind``. Until then
+    those properties raise SettingsError. ``app`` is the Flask application, if Flask-SQLAlchemy has several.
+    """
+
+    def __init__(self, sources: Sequence[Any], app: Any = None) -> None:
+        self._app = app
+        self._sync: Any = None
+        self._async: Any = None
+        self._derived: dict[URL, Engine] = {}
+        for source in sources:
+            is_async = _is_async(source, "AsyncEngine", "async_sessionmaker", "async_scoped_session") or (
+                isinstance(source, sessionmaker) and hasattr(source.class_, "sync_session_class")
+            )
+            if not (is_async or isinstance(source, Engine | sessionmaker | scoped_session) or _is_flask(source)):
+                raise SettingsError(
+                    f"bind() takes no {type(source).__name__}: pass an engine, a sessionmaker, a scoped session or "
+                    "Flask-SQLAlchemy's db"
+                )
+            if (self._async if is_async else self._sync) is not None:
+                raise SettingsError("bind() takes one database: pass at most one blocking and one async source")
+            if is_async:
+                self._async = source
+            else:
+                self._sync = source
+
+    @property
+    def flask_db(self) -> Any:
+        """Flask-SQLAlchemy's extension object, or None."""
+        return self._sync if _is_flask(self._sync) else None
+
+    @property
+    def scoped_sessions(self) -> list[Any]:
+        """The bound ``scoped_session`` and ``async_scoped_session``."""
+        sources = (self._sync if self.flask_db is None else self.flask_db.session, self._async)
+        return [each for each in sources if hasattr(each, "session_factory")]
+
+    @property
+    def engine(self) -> Engine | None:
+        """The application's blocking engine, or None if it has bound only an async one."""
+        if self._sync is None:
+            return None
+        engine: Engine = self._flask_engine() if self.flask_db is not None else _bind_of(self._sync).engine
+        return engine
+
+    @property
+    def async_engine(self) -> "AsyncEngine | None":
+        """The application's async engine, or None if it has bound only a blocking one."""
+        if self._async is None:
+            return None
+        its = _bind_of(self._async)
+        engine: AsyncEngine = its.engine if _is_async(its, "AsyncConnection") else its
+        return engine
+
+    @property
+    def url(self) -> URL:
+        """The database's URL, as a blocking driver understands it."""
+        if (engine := self.engine) is not None:
+            return engine.url
+        url: URL = _bind_of(self._async).sync_engine.url
+        query = {name: value for name, value in url.query.items() if name not in _ONLY_ASYNCPG}
+        if url.get_driver_name() == "asyncpg" and "ssl" in query:
+            query["sslmode"] = query.pop("ssl")
+        backend = url.get_backend_name()
+        return url.set(drivername=f"{backend}+{_BLOCKING_DRIVERS.get(backend, '')}", query=query)
+
+    @property
+    def blocking_engine(self) -> Engine:
+        """The engine for Postroom's own threads: the application's, or else one with the URL of its async engine."""
+        if (engine := self.engine) is not None:
+            return engine
+        url = self.url
+        return self._derived.get(url) or self._derived.setdefault(url, _derive(url))
+
+    def new_session(self, **options: Any) -> Session:
+        """Returns a new blocking session, from the application's factory if it has bound one."""
+        source = self._sync if self.flask_db is None else self.flask_db.session
+        if source is None or isinstance(source, Engine):
+            return Session(**{"bind": self.blocking_engine, **options})
+        factory: Callable[..., Session] = getattr(source, "session_factory", source)
+        return factory(**options)
+
+    def new_async_session(self, **options: Any) -> "AsyncSession":
+        """Returns a new async session, from the application's factory if it has bound one. Raises SettingsError."""
+        if self._async is None:
+            raise SettingsError("no async engine is bound: pass one to postroom.sqlalchemy.bind() too")
+        from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+
+        if isinstance(self._async, AsyncEngine):
+            return AsyncSession(**{"bind": self._async, "expire_on_commit": False, **options})
+        factory: Callable[..., AsyncSession] = getattr(self._async, "session_factory", self._async)
+        return factory(**options)
+
+    def owns(self, connection: Engine | Connection) -> bool:
+        """Returns whether an engine or a connection belongs to the bound database."""
+        # The copies that ``execution_options`` makes share their pool.
+        return any(connection.engine.pool is engine.pool for engine in self._engines())
+
+    def bind_in(self, session: Session) -> Engine | Connection | None:
+        """Returns the engine or connection by which a session reaches the bound database, or None."""
+        try:
+            binds = [session.get_bind()]
+        except (UnboundExecutionError, AssertionError, TypeError, AttributeError, RuntimeError):
+            binds = []  # it chooses by the model, or belongs to a Flask application that is not the current one
+        binds += getattr(session, "binds", {}).values()
+        return next((each for each in binds if each is not None and self.owns(each)), None)
+
+    def dispose(self, close: bool) -> None:
+        """Empties the pools. Without ``close`` the connections are left to the process that has opened them."""
+        for engine in self._engines():
+            # A pool with one connection may hold a database in memory. Only its event loop can close an async one.
+            if not isinstance(engine.pool, StaticPool | SingletonThreadPool):
+                engine.dispose(close=close and not engine.dialect.is_async)
+
+    def _engines(self) -> list[Engine]:
+        """Returns the engines that exist so far, and of an async one its blocking facade."""
+        engines = list(self._derived.values())
+        for find in (lambda: self.engine, lambda: self.async_engine):
+            try:
+                engine = find()
+            except SettingsError:
+                continue
+            if engine is not None:
+                engines.append(engine if isinstance(engine, Engine) else engine.sync_engine)
+        return engines
+
+    def _flask_engine(self) -> Any:
+        # The public attribute ``engine`` needs an application context, which Postroom's own threads do not have.
+        by_app, flask = self._sync._app_engines, sys.modules["flask"]
+        here = flask.current_app._get_current_object() if flask.has_app_context() else None
+        for app in (here, self._app, *reversed(list(by_app))):
+            if app is not None and None in by_app.get(app, ()):
+                return by_app[app][None].engine
+        raise SettingsError("the bound Flask-SQLAlchemy has no default database yet: call db.init_app(app) first")
+
+
+def _is_async(source: object, *classes: str) -> bool:
+    module = sys.modules.get("sqlalchemy.ext.asyncio")
+    return module is not None and isinstance(source, tuple(getattr(module, name) for name in classes))
+
+
+def _is_flask(source: object) -> bool:
+    module = sys.modules.get("flask_sqlalchemy")
+    return module is not None and isinstance(source, module.SQLAlchemy)
+
+
+def _bind_of(source: Any) -> Any:
+    """Returns the engine or connection of a source."""
+    factory = getattr(source, "session_factory", source)
+    its = factory.kw.get("bind") if hasattr(factory, "kw") else factory
+    if not hasattr(its, "dialect"):
+        raise SettingsError("the bound session factory has no engine: give it one, or pass the engine to bind()")
+    return its
+
+
+def _derive(url: URL) -> Engine:
+    backend = url.get_backend_name()
+    advice = "pass a blocking engine for the same database too, as in bind(async_engine, engine)"
+    if backend not in _BLOCKING_DRIVERS:
+        raise SettingsError(f"Postroom's own threads know no blocking driver for {backend}: {advice}")
+    if backend == "sqlite" and url.database in (None, "", ":memory:"):
+        raise SettingsError(f"Postroom's own threads cannot reach an async SQLite database in memory: {advice}")
+    try:
+        return create_engine(url, pool_pre_ping=True)
+    except ImportError as error:
+        raise SettingsError(
+            f"Postroom's own threads need a blocking driver for {backend}: install {error.name}, or {advice}"
+        ) from error
