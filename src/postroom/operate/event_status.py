@@ -4,7 +4,6 @@ from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
-from msgspec import Struct
 
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.extensions.flows.record import SUSPENDED, stored_in
@@ -19,11 +18,12 @@ from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import may_be_id
+from postroom.wire.response import ResponseStruct
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 
 
-class EventStatus(Struct, frozen=True):
+class EventStatus(ResponseStruct, frozen=True):
     """An event at one moment. ``state`` is one of:
 
     - ``delayed``: it is not due yet, or waits for its next attempt
@@ -37,7 +37,9 @@ class EventStatus(Struct, frozen=True):
     ``attempt``: the number of the latest attempt, or of the next one; 1 at first. ``error``: what the last attempt
     failed with, or why the event is dead. ``due``: in how many seconds, if it is delayed. ``progress``: what its
     worker has said, while it runs; of a flow that waits, how many of its parallel steps are done. ``result``: what
-    the worker has returned, as JSON data, if the queue has ``keep_results``."""
+    the worker has returned, as JSON data, if the queue has ``keep_results``.
+
+    A FastAPI endpoint can return it, and ``dict(status)`` is its JSON data."""
 
     state: State
     attempt: int = 1

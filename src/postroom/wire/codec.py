@@ -11,6 +11,8 @@ import msgspec
 
 from postroom.errors import DeclarationError, WrongPayload
 
+from . import mismatch
+
 P = TypeVar("P")
 
 PYDANTIC_INSIDE: Final = (
@@ -41,12 +43,22 @@ def with_models(value: Any) -> Any:
     return msgspec.Raw(Codec(type(value))._dump(value)) if is_pydantic(type(value)) else _plain(value)
 
 
+def _with_pydantic_types(value: Any) -> Any:
+    """Converts like ``with_models``, and also converts other types that pydantic knows, such as URLs and paths."""
+    try:
+        return with_models(value)
+    except _NotJson:
+        if hasattr(value, "get_secret_value") or isinstance(value, Iterator):
+            raise  # the first would arrive as asterisks, and the second may never end
+    return sys.modules["pydantic_core"].to_jsonable_python(value, fallback=_plain)
+
+
 class _NotJson(TypeError):
     """The object has no JSON representation."""
 
 
 _encode = msgspec.json.Encoder(enc_hook=_plain).encode
-_encode_with_models = msgspec.json.Encoder(enc_hook=with_models).encode
+_encode_with_models = msgspec.json.Encoder(enc_hook=_with_pydantic_types).encode
 
 
 class BadBody(Exception):
@@ -65,7 +77,7 @@ class Codec(Generic[P]):
     def __init__(self, type: Any) -> None:
         self.type = type
         self._pydantic = is_pydantic(type)
-        self._contains_models = not self._pydantic and mentions_pydantic(type)
+        self._contains_models = not self._pydantic and decoded_by_pydantic(type)
         if self._pydantic or self._contains_models:
             # Fields may come under their names and under their aliases. pydantic can do this since 2.11.
             version = tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))
@@ -73,7 +85,8 @@ class Codec(Generic[P]):
         self._decode: Callable[[bytes], Any]
         try:
             if self._contains_models:
-                self._decode = partial(sys.modules["pydantic"].TypeAdapter(type).validate_json, **self._names)
+                self._adapter = sys.modules["pydantic"].TypeAdapter(type)
+                self._decode = partial(self._adapter.validate_json, **self._names)
             elif not self._pydantic:
                 self._decode = msgspec.json.Decoder(type).decode
                 _refuse_unknown(type)
@@ -112,7 +125,7 @@ class Codec(Generic[P]):
                 return cast(P, self.type.model_validate_json(body, **self._names))
             return cast(P, self._decode(body))
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise BadBody(str(error)) from error
+            raise self._mismatch(error) from None
 
     def convert(self, data: Any) -> P:
         """Converts parsed JSON, such as the result of an ``upgrade``, to the payload's type. Raises BadBody."""
@@ -123,7 +136,14 @@ class Codec(Generic[P]):
                 return self.decode(_encode_with_models(data))
             return cast(P, msgspec.convert(data, self.type))
         except (msgspec.ValidationError, ValueError, RecursionError) as error:
-            raise BadBody(str(error)) from error
+            raise self._mismatch(error) from None
+
+    def _mismatch(self, error: Exception) -> BadBody:
+        """Returns an error without the payload's values. Do not chain it, because the original error shows them."""
+        if not hasattr(error, "error_count"):
+            return BadBody(mismatch.of_msgspec(error))
+        schema = self.type.__pydantic_core_schema__ if self._pydantic else self._adapter.core_schema
+        return BadBody(mismatch.of_pydantic(error, schema))
 
     def _dump(self, payload: Any) -> bytes:
         """Returns the JSON of a pydantic model. Raises BadBody if ``decode`` would refuse it."""
@@ -201,6 +221,13 @@ def is_pydantic(type: Any) -> bool:
 def mentions_pydantic(type: Any) -> bool:
     """Returns whether a type is a pydantic model, or has one among its arguments, as ``list[Model]`` has."""
     return is_pydantic(type) or any(map(mentions_pydantic, get_args(type)))
+
+
+def decoded_by_pydantic(type: Any) -> bool:
+    """Returns whether a payload type needs pydantic: it mentions a model, also behind a ``type`` statement, or it is
+    a TypedDict with a configuration for pydantic."""
+    type = getattr(type, "__value__", type)
+    return mentions_pydantic(type) or (hasattr(type, "__pydantic_config__") and hasattr(type, "__required_keys__"))
 
 
 def has_nan(value: Any) -> bool:

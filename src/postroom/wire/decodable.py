@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 import msgspec.inspect as kinds
 
-from .codec import PYDANTIC_INSIDE, is_pydantic, mentions_pydantic, name_of
+from .codec import PYDANTIC_INSIDE, decoded_by_pydantic, is_pydantic, mentions_pydantic, name_of
 
 _JSON: tuple[Any, ...] = (None, True, 1, 1.5, "", [], {})
 _NO_KEYS = (
@@ -30,7 +30,7 @@ def trouble(type: Any) -> str:
     """
     if is_pydantic(type):
         return _of_pydantic(type)
-    if mentions_pydantic(type):  # pydantic decodes all of it
+    if decoded_by_pydantic(type):  # pydantic decodes all of it
         return next(filter(None, (trouble(each) for each in get_args(type) if mentions_pydantic(each))), "")
     where = name_of(type) if inspect.isclass(type) else "the payload"
     return next(_of_kind(kinds.type_info(type), where, set()), "")

@@ -8,9 +8,10 @@ from msgspec import Struct
 
 from . import headers as h
 from .message import Headers, Message
+from .response import ResponseStruct
 
 
-class Progress(Struct, frozen=True):
+class Progress(ResponseStruct, frozen=True):
     """A worker's progress report: ``done`` of ``total``, and a ``text``. A number is None if it was not reported."""
 
     done: float | None = None

@@ -1,5 +1,7 @@
 """Replies to requests: a worker's result as JSON, or the name and message of an error. Nothing is pickled."""
 
+from typing import Any
+
 import msgspec
 from msgspec import Struct
 
@@ -27,10 +29,7 @@ class Reply(Struct):
 def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
     """Returns a worker's result as JSON. Raises WrongReply if it cannot be encoded, or exceeds ``max_bytes``."""
     try:
-        if hasattr(returned, "model_dump_json"):  # a pydantic model, which msgspec does not know
-            body: bytes = returned.model_dump_json().encode()
-        else:
-            body = msgspec.json.encode(returned)
+        body = msgspec.json.encode(returned, enc_hook=_model)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise WrongReply(
             f"the worker returned a {type(returned).__qualname__}, which is no JSON: {error}; return ids, or "
@@ -41,6 +40,12 @@ def encoded(returned: object, max_bytes: int = MAX_REPLY_BYTES) -> bytes:
     if len(body) > max_bytes:
         raise WrongReply(f"the worker returned {len(body)} bytes as JSON, {max_bytes} are the most")
     return body
+
+
+def _model(value: Any) -> msgspec.Raw:
+    if not hasattr(value, "model_dump_json"):  # a pydantic model, which msgspec does not know
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return msgspec.Raw(value.model_dump_json())
 
 
 def of_error(error: str, text: str) -> Reply:

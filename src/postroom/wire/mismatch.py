@@ -1,0 +1,57 @@
+"""Describes why a payload does not match its type, without quoting the payload, because the text is logged."""
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+MAX_PROBLEMS: Final = 5
+
+_QUOTED_BY_MSGSPEC: Final = re.compile(r"^(Invalid (?:enum )?value) .*?( - at `[^`]*`)?$", re.DOTALL)
+_QUOTED_BY_PYDANTIC: Final = frozenset({"error", "reason", "tag", "tz_actual"})
+"""The placeholders of pydantic's messages that can hold a part of the input."""
+
+
+def of_msgspec(error: Exception) -> str:
+    """Returns the message of a msgspec error without the value that it quotes."""
+    return _QUOTED_BY_MSGSPEC.sub(r"\1\2", str(error))
+
+
+def of_pydantic(error: Any, schema: Any) -> str:
+    """Returns one line that names the fields of a pydantic ``ValidationError``, and what is wrong with each.
+    ``schema`` is the type's core schema. A key that it does not know belongs to the payload, and is left out."""
+    known = set(_names(schema))
+    problems = []
+    for problem in error.errors(include_input=False, include_url=False)[:MAX_PROBLEMS]:
+        parts = (str(part) if isinstance(part, int) or part in known else "…" for part in problem["loc"])
+        problems.append(f"{'.'.join(parts) or 'the payload'}: {_message(problem)}")
+    if error.error_count() > MAX_PROBLEMS:
+        problems.append(f"and {error.error_count() - MAX_PROBLEMS} more")
+    return "; ".join(problems)
+
+
+def _message(problem: dict[str, Any]) -> str:
+    from pydantic_core import PydanticKnownError
+
+    kind, context = problem["type"], problem.get("ctx")
+    if kind not in ("value_error", "assertion_error"):
+        hidden = context and {name: "…" if name in _QUOTED_BY_PYDANTIC else value for name, value in context.items()}
+        try:
+            return PydanticKnownError(kind, hidden).message().removesuffix(", …").removesuffix(": …")
+        except KeyError:  # it is the application's own type of error
+            pass
+        except TypeError:
+            return str(kind)
+    return f"A validator has refused the value ({kind})"  # the validator's own message may quote it
+
+
+def _names(schema: Any) -> Iterator[str]:
+    """Yields the strings in a core schema, among which are its fields, aliases and tags, and its classes' names."""
+    if isinstance(schema, str):
+        yield schema
+    elif isinstance(schema, type):
+        yield schema.__name__
+    elif isinstance(schema, dict):
+        yield from _names(list(schema.items()))
+    elif isinstance(schema, list | tuple):
+        for part in schema:
+            yield from _names(part)
