@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.flow import flow
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
+    from postroom.extensions.job import Job, job
     from postroom.operate.event_status import EventStatus, aevent_status, event_status
     from postroom.operate.figures import QueueFigures, queue_figures
     from postroom.operate.flows import Flow, list_flows, rewind_flow
@@ -44,6 +45,7 @@ __all__ = [
     "EventCancelled",
     "EventStatus",
     "Flow",
+    "Job",
     "NeedsNewerCode",
     "Progress",
     "Queue",
@@ -71,6 +73,7 @@ __all__ = [
     "event_status",
     "flow",
     "idempotency_key",
+    "job",
     "list_flows",
     "notify_flow",
     "on_buried",
@@ -94,6 +97,7 @@ _LATE = {
     "extensions.flows.flow": ("flow",),
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
+    "extensions.job": ("Job", "job"),
     "operate.event_status": ("EventStatus", "aevent_status", "event_status"),
     "operate.figures": ("QueueFigures", "queue_figures"),
     "operate.flows": ("Flow", "list_flows", "rewind_flow"),

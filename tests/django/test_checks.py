@@ -88,7 +88,7 @@ def test_all_that_is_declared_wrongly_is_told_with_its_places(broken: Site) -> N
     # In the order of the imports: the models' come first.
     assert (
         f"{at}/orders/queues.py:3: (postroom.E001) queue 'orders' is declared twice, at {at}/returns/queues.py:4 "
-        f"and at {at}/orders/queues.py:3; import the one Queue instead"
+        f"and at {at}/orders/queues.py:3; import the one Queue, or give the other queue or job another name"
     ) in told
     assert (
         f"{at}/returns/workers.py:7: (postroom.E001) queue 'orders' has a worker already, returns.workers.first at "

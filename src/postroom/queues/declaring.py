@@ -13,7 +13,7 @@ from msgspec import Struct
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 
-_DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.")
+_DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.", "postroom.extensions.job")
 
 
 class SourceLine(Struct, frozen=True, eq=False):

@@ -40,7 +40,7 @@ class Throttle(Struct, frozen=True):
     unique: bool = False
 
 
-class _Options(TypedDict, Generic[P], total=False):
+class QueueOptions(TypedDict, Generic[P], total=False):
     """The options of ``Queue``, for type checkers."""
 
     max_attempts: int
@@ -83,9 +83,9 @@ class Queue(Generic[P]):
     """
 
     @overload
-    def __init__(self, name: str, payload: type[P], **options: Unpack[_Options[P]]) -> None: ...
+    def __init__(self, name: str, payload: type[P], **options: Unpack[QueueOptions[P]]) -> None: ...
     @overload
-    def __init__(self: "Queue[Any]", name: str, payload: Any = ..., **options: Unpack[_Options[Any]]) -> None: ...
+    def __init__(self: "Queue[Any]", name: str, payload: Any = ..., **options: Unpack[QueueOptions[Any]]) -> None: ...
     @declares("Queue")
     def __init__(
         self,
@@ -137,7 +137,7 @@ class Queue(Generic[P]):
             if known is not None and known.place.conflicts_with(self.place):
                 raise DeclarationError(
                     f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
-                    "import the one Queue instead"
+                    "import the one Queue, or give the other queue or job another name"
                 )
         except DeclarationError as error:
             refuse(error, self.place)

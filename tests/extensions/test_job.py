@@ -1,0 +1,221 @@
+"""``@job``: a function with several arguments as a queue and its worker."""
+
+import asyncio
+import inspect
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Literal
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+from postroom import Queue, Run, assign_queue, current_event, event_status, flow, job, queue_json_publish
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.extensions.job import JobOptions, PublishOptions
+from postroom.runtime import runtime
+
+
+@pytest.fixture(autouse=True)
+def own_registry():
+    snapshot = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(snapshot)
+
+
+@dataclass
+class Address:
+    city: str
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Connection:
+    pass
+
+
+def test_the_worker_calls_the_function_with_the_arguments(postroom):
+    calls = []
+
+    @job
+    def send_invite(user_id: int, language: str = "en", *, copy: bool = False):
+        calls.append((user_id, language, copy))
+
+    send_invite.enqueue(7)
+    send_invite.enqueue(user_id=8, language="de", copy=True)
+    assert calls == []
+    assert postroom.published(send_invite.queue) == [{"user_id": 7}, {"user_id": 8, "language": "de", "copy": True}]
+    queue_json_publish("send_invite", {"user_id": 9, "added_by_newer_code": 1})
+    assert postroom.drain().done == 3
+    send_invite(10)
+    assert calls == [(7, "en", False), (8, "de", True), (9, "en", False), (10, "en", False)]
+
+
+def test_an_async_job_is_enqueued_from_async_code(postroom):
+    @job("sums", keep_results=60)
+    async def add(self: int, args: int) -> list[Cat]:
+        await asyncio.sleep(0)
+        return [Cat()] * (self + args)
+
+    async def enqueue():
+        with pytest.raises(PostroomError, match="await aenqueue instead"):
+            add.enqueue(1, 1)
+        return await add.aenqueue(self=1, args=1)
+
+    event_id = asyncio.run(enqueue())
+    postroom.drain()
+    assert event_status("sums", event_id).result == [{"kind": "cat"}] * 2
+    assert inspect.iscoroutinefunction(add)
+
+
+def test_arguments_arrive_with_their_types(postroom):
+    arrived = []
+
+    @job
+    def plain(when: datetime, key: UUID, price: Decimal, raw: bytes, address: Address, pair: tuple[int, str]):
+        arrived.append((when, key, price, raw, address, pair))
+
+    @job
+    def validated(
+        pet: Annotated[Cat | Dog, pydantic.Field(discriminator="kind")],
+        others: list[Cat] | None,
+        url: pydantic.HttpUrl,
+        file: Path,
+        raw: bytes,
+        address: Address,
+    ):
+        arrived.append((pet, others, url, file, raw, address))
+
+    first = datetime.now(UTC), uuid4(), Decimal("1.10"), b"\xff\xfe\xfb", Address("Bonn"), (1, "a")
+    second = Dog(), [Cat()], pydantic.HttpUrl("https://example.com/"), Path("a/b"), b"\xff\xfe\xfb", Address("Ulm")
+    plain.enqueue(*first)
+    postroom.drain()
+    validated.enqueue(*second)
+    postroom.drain()
+    assert arrived == [first, second]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ({}, r"takes \(user_id, note\): missing a required argument: 'user_id'"),
+        ({"user_id": "7"}, r"Expected `int`, got `str` - at `\$.user_id`"),
+        ({"user_id": 7, "delay": 5}, "give options of the publish to with_options"),
+        ({"user_id": 7, "note": Connection()}, r"payload\['note'\] is of type Connection"),
+    ],
+)
+def test_wrong_arguments_are_refused_before_they_are_published(postroom, arguments, reason):
+    @job
+    def invite(user_id: int, note=None): ...
+
+    with pytest.raises(WrongPayload, match=reason):
+        invite.enqueue(**arguments)
+    assert postroom.published(invite.queue) == []
+
+
+def test_the_constraints_of_pydantic_apply_and_a_secret_does_not_become_asterisks(postroom):
+    @job
+    def order(amount: pydantic.PositiveInt, token: pydantic.SecretStr | None = None): ...
+
+    with pytest.raises(WrongPayload, match="amount: Input should be greater than 0"):
+        order.enqueue(0)
+    with pytest.raises(WrongPayload, match="SecretStr"):
+        order.enqueue(1, pydantic.SecretStr("hunter2"))
+
+
+def test_options_reach_the_queue_the_worker_and_the_publish(postroom):
+    seen = []
+
+    @job(max_attempts=2, unique_by="index", timeout=5)
+    def rebuild(delay: int, index: str = "all"):
+        seen.append((delay, index, current_event().id, current_event().headers))
+
+    in_berlin = rebuild.with_options(headers={"tenant": "berlin"})
+    in_berlin.enqueue(delay=1)
+    in_berlin.with_options(event_id="latest").enqueue(delay=2)
+    postroom.drain()
+    assert seen == [(2, "all", "latest", {"tenant": "berlin"})]
+    assert rebuild.queue.max_attempts == 2
+    with pytest.raises(PostroomError, match=r"has no option 'dealy'.*delay"):
+        rebuild.with_options(dealy=1)
+
+
+def test_all_options_of_the_underlying_functions_are_known():
+    def options(function):
+        parameters = inspect.signature(function).parameters.values()
+        return {each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
+
+    assert set(PublishOptions.__annotations__) == options(queue_json_publish)
+    of_batches = {"batch_size", "batch_seconds"}
+    assert set(JobOptions.__annotations__) == (options(Queue.__init__) | options(assign_queue)) - of_batches
+
+
+def test_a_scheduled_job_runs_for_a_tick_and_can_be_enqueued(postroom):
+    runs = []
+
+    @job(every="1h")
+    def clean_up():
+        runs.append(1)
+
+    queue_json_publish(clean_up.queue, {"due": "2030-01-01T00:00:00Z"})
+    clean_up.enqueue()
+    postroom.drain()
+    assert runs == [1, 1]
+
+
+def test_a_job_can_be_the_step_of_a_flow(postroom):
+    @job
+    def double(number: int) -> int:
+        return 2 * number
+
+    @flow("doubling")
+    def doubling(run: Run, number: int) -> int:
+        return run.step(double, number)
+
+    event_id = queue_json_publish("doubling", 4)
+    postroom.drain()
+    assert event_status("doubling", event_id).result == 8
+
+
+def with_connection(connection: Connection): ...
+def with_star(*ids: int): ...
+def with_unknown_name(user: "Missing"): ...  # noqa: F821
+def with_argument(day: int): ...
+def with_yield():
+    yield
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "reason"),
+    [
+        (with_connection, {}, "with_connection.connection is a Connection, which no JSON becomes"),
+        (with_star, {}, "variadic positional parameter 'ids'"),
+        (with_unknown_name, {}, "name 'Missing' is not defined"),
+        (with_yield, {}, "is a generator"),
+        (with_argument, {"every": "1h"}, "has a schedule, which passes no arguments"),
+        (with_argument, {"max_attempt": 3}, "has no option 'max_attempt'.*max_attempts"),
+        (with_argument, {"order_by": "month"}, "no field of its payload"),
+        (Address, {}, "write @job above a function"),
+    ],
+)
+def test_what_cannot_be_a_job_is_refused_when_it_is_declared(function, options, reason):
+    with pytest.raises(DeclarationError, match=reason):
+        job(**options)(function)
+
+
+def test_two_jobs_with_one_name_are_refused_with_both_places():
+    @job
+    def notify(): ...
+
+    with pytest.raises(DeclarationError, match=r"test_job.py:\d+ and at .*test_job.py:\d+; .*another name"):
+
+        @job("notify")
+        def other(): ...
