@@ -18,8 +18,6 @@ from operator import attrgetter
 
 from msgspec import Struct
 
-from postroom.queues.assign import WorkerKind
-
 from .executor_process import ExecutorProcess
 from .executors import Executors
 from .in_flight import InFlightEvent
@@ -63,7 +61,7 @@ class Dispatcher:
         self._run = run
         self._later = later
         self._sharing = {
-            queue.name: queue for queue in queues if size.threads and queue.declaration.kind != WorkerKind.ASYNC
+            queue.name: queue for queue in queues if size.threads and not queue.declaration.kind.is_async
         }
         """The queues that compete for threads."""
         self._time = dict.fromkeys(self._sharing, 0.0)  # the seconds that each has had, as in start-time fair queuing

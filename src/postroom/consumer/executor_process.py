@@ -38,7 +38,6 @@ from postroom.executor.protocol import (
     frame,
     new_scoreboard_file,
 )
-from postroom.queues.assign import WorkerKind
 from postroom.wire import headers as h
 from postroom.wire.event import Progress
 
@@ -155,7 +154,7 @@ class ExecutorProcess:
         """Returns how many more events of the queue the executor may get, given ``recycle_events`` and the size of
         the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
         places = PLACES - 1 - len(self.events)
-        if queue.kind == WorkerKind.BATCH and places < queue.batch_size:
+        if queue.kind.is_batch and places < queue.batch_size:
             return 0
         if queue.recycle_events is None:
             return places
@@ -201,7 +200,7 @@ class ExecutorProcess:
         return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
 
     def is_async(self, event: InFlightEvent) -> bool:
-        return self.queues[event.delivery.queue].kind == WorkerKind.ASYNC
+        return self.queues[event.delivery.queue].kind.is_async
 
     def has_unstarted_counted(self) -> bool:
         """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
@@ -232,7 +231,7 @@ class ExecutorProcess:
 
     def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
         """Returns the event's ``Busy.limit`` and ``Busy.margin``. A batch has those of its most generous event."""
-        batches = self.running() if queue.kind == WorkerKind.BATCH else ()
+        batches = self.running() if queue.kind.is_batch else ()
         events = next((batch for batch in batches if event in batch), [event])
         limits = {h.time_limits(each.delivery.message.headers, queue.timeout) for each in events}
         return max(limits, key=lambda its: [math.inf if seconds is None else seconds for seconds in its])
@@ -260,7 +259,7 @@ class ExecutorProcess:
         alone = []
         for place, event in self.events.items():
             if self._scoreboard.states[place] == RUNNING:
-                if self.queues[event.delivery.queue].kind == WorkerKind.BATCH:
+                if self.queues[event.delivery.queue].kind.is_batch:
                     batches.setdefault(event.delivery.queue, []).append(event)
                 else:
                     alone.append([event])

@@ -11,7 +11,7 @@ from postroom.policy import prefetch
 from postroom.policy.failures import Failures
 from postroom.policy.unique import unique_key
 from postroom.policy.urgent import IN_A_ROW
-from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
+from postroom.queues.assign import DEFAULT_TIMEOUT
 from postroom.wire import headers as h
 
 from .in_flight import InFlightEvent
@@ -77,7 +77,7 @@ class QueueState:
 
     @property
     def is_batch(self) -> bool:
-        return self.declaration.kind == WorkerKind.BATCH
+        return self.declaration.kind.is_batch
 
     @property
     def has_long_events(self) -> bool:

@@ -13,7 +13,6 @@ from typing import Final
 
 from postroom.brokers.base import InHandLimit
 from postroom.executor.protocol import STACKS, QueueDeclaration
-from postroom.queues.assign import WorkerKind
 
 from .choice import in_short
 from .executor_process import Busy, ExecutorProcess
@@ -114,7 +113,7 @@ class TimeLimits:
         """Returns whether the executor's event loop, or else its threads, hold events but start none, in which case
         no time limit applies. A signal may have stopped the process, or a callback may block the loop."""
         before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
-        if any((busy.queue.kind == WorkerKind.ASYNC) == on_loop for busy in running):
+        if any(busy.queue.kind.is_async == on_loop for busy in running):
             return False
         oldest = next((event for event in executor.events.values() if executor.is_async(event) == on_loop), None)
         if oldest is not None and (oldest is not before or looks < MAX_IDLE_CHECKS):
