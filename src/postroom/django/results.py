@@ -1,16 +1,15 @@
 """The table ``results`` in the project's database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
 
 from collections.abc import Sequence
-from functools import cache
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
 from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.results.application_table import TABLE, translated
 from postroom.outbox.dialect import Dialect
-from postroom.outbox.row_count import row_count
 
-TABLE = "postroom_results"
+from .inbox import execute
 
 
 class DjangoResults:
@@ -23,9 +22,7 @@ class DjangoResults:
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         database = connections[self._alias]
         try:
-            with database.cursor() as cursor:
-                cursor.execute(_for(database.vendor, statement), values)
-                return row_count(cursor) if changes else cursor.fetchall()
+            return execute(database, translated(database.vendor, statement), values, changes)
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(
@@ -38,14 +35,3 @@ class DjangoResults:
                 raise PostroomError(f"database {self._alias!r} cannot remember this: {error}") from error
             database.close()  # it may be lost
             raise BrokerError(f"database {self._alias!r}: {error}") from error
-
-
-@cache
-def _for(vendor: str, statement: str) -> str:
-    for before in ("INTO", "FROM", "UPDATE"):
-        statement = statement.replace(f"{before} results", f"{before} {TABLE}")
-    if vendor == "mysql":
-        skips = "ON CONFLICT DO NOTHING"
-        if skips in statement:
-            statement = statement.replace(skips, "").replace("INSERT", "INSERT IGNORE", 1)
-    return statement

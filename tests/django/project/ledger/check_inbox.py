@@ -51,6 +51,7 @@ PASSED = (
     "/contextlib.py",
     "/django/db/transaction.py",
     "/django/inbox.py",
+    "/inbox/inbox.py",
     "/django/connections.py",
     "/extensions/once.py",
     "/executor/consume.py",
@@ -512,7 +513,7 @@ def test_a_worker_that_locks_sqlite_for_long_is_named(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And not each time."""
-    monkeypatch.setattr("postroom.django.inbox._LONG", 0.05)
+    monkeypatch.setattr("postroom.extensions.inbox.inbox._LONG", 0.05)
     inbox = Inbox("reports", None)
     for event in ("A", "B"):
         inbox.recording([event], lambda _: time.sleep(0.1))

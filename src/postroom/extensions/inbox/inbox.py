@@ -1,0 +1,216 @@
+"""The inbox records an event's id in the same transaction as the changes of its worker.
+
+The ids are inserted first, so that a concurrent duplicate waits. A further row marks this run as unfinished; the last
+statement deletes it. So the mark is committed only if the worker ends the transaction itself, by DDL on MariaDB or
+``executescript`` on SQLite. As long as the mark exists, the ids of the run do not count as consumed: if the run fails
+or is killed, its events run again.
+"""
+
+import hashlib
+import json
+import logging
+import random
+import re
+import secrets
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from postroom.outbox.dialect import NOW, Dialect, code_of
+from postroom.queues.signals import Retry
+
+from .cleanup import Cleanup, Execute
+
+T = TypeVar("T")
+
+log = logging.getLogger("postroom")
+
+TABLE: Final = "postroom_inbox"
+
+# Error codes after which the same transaction can succeed if it runs again: a deadlock (40P01, 1213), or a conflict
+# with another transaction at REPEATABLE READ and SERIALIZABLE (40001, and MariaDB's 1020).
+_RETRYABLE: Final = ("40001", "40P01", 1213, 1020)
+_LOCK_TIMEOUTS: Final = ("55P03", 1205, 5)  # the wait for another transaction took too long
+_DUPLICATE_KEY: Final = "23505"
+_ABORTED: Final = "25P02"  # PostgreSQL refuses every statement after an error
+
+_LONG: Final = 1.0  # seconds that a worker may lock SQLite before we warn
+_WARNING_INTERVAL: Final = 60.0  # between two such warnings
+
+# The database's clock, because a wrong clock on one machine would make all machines forget their events.
+_INTO: Final = "INTO postroom_inbox (queue, event_id, at, run)"
+# All keys of a batch are one text: they have no spaces.
+_POSTGRESQL: Final = (
+    f"INSERT {_INTO} SELECT %s, event, (SELECT {NOW['postgresql']}), %s"  # noqa: S608 - one time for all rows
+    " FROM unnest(string_to_array(%s, ' ')) AS event"
+)
+# For one event, this is quicker to plan.
+_POSTGRESQL_ROW: Final = f"(%s, %s, {NOW['postgresql']}, %s)"
+_POSTGRESQL_ONE: Final = f"INSERT {_INTO} VALUES {_POSTGRESQL_ROW}, {_POSTGRESQL_ROW} ON CONFLICT DO NOTHING"  # noqa: S608
+_SQLITE: Final = f"INSERT OR IGNORE {_INTO} SELECT %s, value, {NOW['sqlite']}, %s FROM json_each(%s)"  # noqa: S608
+_MYSQL: Final = f"INSERT IGNORE {_INTO} VALUES "  # noqa: S608
+_ROW: Final = f"(%s, %s, {NOW['mysql']}, %s)"
+
+_UNFINISHED: Final = (
+    "SELECT its.event_id, its.run FROM postroom_inbox its"
+    " JOIN postroom_inbox begun ON begun.queue = its.queue AND begun.event_id = its.run"
+    " WHERE its.queue = %s AND its.event_id IN "
+)
+_TAKE_OVER: Final = "UPDATE postroom_inbox SET run = %s WHERE queue = %s AND event_id = %s AND run = %s"
+_FINISH: Final = "DELETE FROM postroom_inbox WHERE queue = %s AND event_id = %s"
+
+# A collation may treat ids as equal that differ in case, accents or final spaces. So only plain ids are stored as
+# they are; all others as a digest, which looks different from every plain id.
+_PLAIN_ID = re.compile(r"[0-9A-Z_-]{1,64}")
+_PLAIN_QUEUE = re.compile(r"[0-9a-z_.-]{1,100}")
+
+
+class SQLInbox(ABC):
+    """The inbox of one queue in one database. See ``runtime.database.Inbox``. A subclass supplies the connections
+    and transactions of a framework.
+
+    ``database`` is how messages name the database. ``dialect.error`` is the base class of the framework's errors."""
+
+    def __init__(self, queue: str, database: str, dialect: Dialect) -> None:
+        self._named = queue
+        self._queue = key(queue, _PLAIN_QUEUE)
+        self._database = database
+        self._dialect = dialect
+        self._cleanup = Cleanup(database, dialect)
+        self._warned = -_WARNING_INTERVAL
+
+    @abstractmethod
+    def start(self) -> None:
+        """Raises PostroomError if the table is missing, or the database cannot be reached."""
+
+    @abstractmethod
+    def _in_transaction(self, act: Callable[[Execute], T]) -> T:
+        """Calls ``act`` in a transaction, which is committed unless it raises."""
+
+    @abstractmethod
+    def _prepare_commit(self) -> bool:
+        """Writes what the worker has left pending. Returns False if the transaction can only be rolled back."""
+
+    @abstractmethod
+    def _rolled_back(self) -> Exception:
+        """Returns the error for a worker that has returned although its transaction cannot be committed."""
+
+    @abstractmethod
+    def _outside_transaction(self, act: Callable[[Execute], int]) -> int:
+        """Calls ``act`` and commits what it does. If the caller is in a transaction, it only returns 0."""
+
+    def recording(self, ids: Sequence[str], do: Callable[[list[int]], Any]) -> Any:
+        """Calls ``do`` in a transaction that records the ids. A concurrent duplicate waits for it. If that takes too
+        long, or the transaction must run again, raises Retry, which costs no attempt."""
+        begun = False
+
+        def begin(fresh: list[int]) -> Any:
+            nonlocal begun
+            begun = True
+            return do(fresh)
+
+        # Nearly always a whole batch is new, and without ON CONFLICT PostgreSQL inserts it faster.
+        optimistic = self._dialect.vendor == "postgresql" and len(ids) > 1
+        while True:
+            try:
+                return self._in_transaction(lambda execute: self._record(execute, ids, begin, optimistic))  # noqa: B023
+            except self._dialect.error as error:
+                code = code_of(error)
+                if code == _DUPLICATE_KEY and optimistic and not begun:
+                    optimistic = False
+                    continue
+                if not begun and self._dialect.is_missing_table(error):
+                    self.start()  # a flow has not called this before
+                if code in _RETRYABLE:
+                    why = "wants the transaction run again"
+                elif code in _LOCK_TIMEOUTS and not begun:
+                    why = "is locked by another transaction"
+                else:
+                    raise
+                raise Retry(f"{self._database} {why}: {error}", after=random.uniform(0.1, 1.0)) from error
+
+    def tidy(self) -> None:
+        self._cleanup.run_if_due(self._outside_transaction)
+
+    def _record(self, execute: Execute, ids: Sequence[str], do: Callable[[list[int]], Any], optimistic: bool) -> Any:
+        run = f"?{secrets.token_hex(8)}"  # unlike any key
+        fresh = self._begin(execute, run, ids, optimistic)
+        locked = time.monotonic()  # on SQLite, no other connection can write now
+        try:
+            done = do(fresh)
+        finally:
+            if self._dialect.vendor == "sqlite":
+                self._warn_if_long(time.monotonic() - locked)
+        if not self._finish(execute, run):
+            raise self._rolled_back()
+        self._cleanup.recorded += len(fresh)
+        return done
+
+    def _begin(self, execute: Execute, run: str, ids: Sequence[str], optimistic: bool) -> list[int]:
+        """Records the ids and the run. Returns the positions of the ids that no finished run has recorded. On
+        PostgreSQL, an ``optimistic`` insert fails if an id is not new."""
+        places: dict[str, int] = {}
+        for place, each in enumerate(ids):
+            places.setdefault(key(each, _PLAIN_ID), place)
+        # Always in the same order, so that batches that share events cannot cause a deadlock.
+        keys = sorted(places)
+        rows, vendor = [*keys, run], self._dialect.vendor
+        if vendor == "postgresql" and len(keys) == 1:
+            added = execute(_POSTGRESQL_ONE, (self._queue, keys[0], run, self._queue, run, run), True)
+        elif vendor == "postgresql":
+            statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
+            added = execute(statement, (self._queue, run, " ".join(rows)), True)
+        elif vendor == "sqlite":
+            added = execute(_SQLITE, (self._queue, run, json.dumps(rows)), True)
+        else:
+            values = [value for each in rows for value in (self._queue, each, run)]
+            added = execute(_MYSQL + ", ".join([_ROW] * len(rows)), values, True)
+        if added < len(rows):
+            keys = self._unfinished(execute, run, keys)
+        return sorted(places[each] for each in keys)
+
+    def _unfinished(self, execute: Execute, run: str, keys: list[str]) -> list[str]:
+        """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""
+        found = execute(f"{_UNFINISHED}({', '.join(['%s'] * len(keys))})", (self._queue, *keys), False)
+        # No row changes if a concurrent duplicate was faster.
+        taken = [
+            event for event, its in found if its != run and execute(_TAKE_OVER, (run, self._queue, event, its), True)
+        ]
+        if taken:
+            log.warning(
+                "%s: the worker is once=True, but it committed its transaction itself and then failed or was killed. "
+                "%d of its events run again, and what that run committed may be written twice. Take DDL, "
+                "executescript() and COMMIT out of the worker",
+                self._named,
+                len(taken),
+            )
+        return [event for event, its in found if its == run] + taken
+
+    def _finish(self, execute: Execute, run: str) -> bool:
+        """Deletes the mark of the run. Returns False if a commit would not store the ids."""
+        try:
+            return self._prepare_commit() and bool(execute(_FINISH, (self._queue, run), True))
+        except self._dialect.error as error:
+            if code_of(error) != _ABORTED:
+                raise
+            return False
+
+    def _warn_if_long(self, seconds: float) -> None:
+        now = time.monotonic()
+        if seconds < _LONG or now - self._warned < _WARNING_INTERVAL:
+            return
+        self._warned = now
+        log.warning(
+            "%s: the worker is once=True and kept SQLite %s locked for %.1f s. Nobody else can write "
+            'meanwhile, and web requests fail with "database is locked". Do the slow part in a worker without '
+            "once=True, and let it publish an event for a once=True worker that only writes",
+            self._named,
+            self._database.removeprefix("the "),
+            seconds,
+        )
+
+
+def key(text: str, plain: re.Pattern[str]) -> str:
+    """Returns the stored form of a queue's name or an event's id, which is unique in every collation."""
+    return text if plain.fullmatch(text) else "#" + hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()
