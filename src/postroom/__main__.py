@@ -13,7 +13,7 @@ def main() -> int:
 
 
 def _load_dashboard() -> ModuleType:
-    from postroom.django.dashboard import alone  # it imports Django
+    from postroom.mount import alone
 
     return alone
 

@@ -345,7 +345,7 @@ def test_who_missed_much_gets_all_of_it_in_order(start: Start, transport: Transp
 def test_a_client_that_polls_is_not_refused_where_events_never_end(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.live.server.CONNECTIONS_AT_ONCE", 10)
+    monkeypatch.setattr("postroom.live.hub.CONNECTIONS_AT_ONCE", 10)
     server = start()
 
     async def listen() -> None:

@@ -4,8 +4,6 @@ The middleware takes the stream's position before a view reads the database. The
 the functions of the settings LIVE_AUDIENCES and LIVE_QUEUES what the user may receive and where the user may publish;
 the middleware then sets the cookie with the token."""
 
-import hashlib
-import json
 import logging
 import secrets
 import time
@@ -22,10 +20,9 @@ from django.utils.deprecation import MiddlewareMixin
 from django.utils.module_loading import import_string
 
 from postroom.errors import PostroomError, SettingsError
-from postroom.live.page import position, token
+from postroom.live.page import position, queue_names, rights, token
 from postroom.live.send import revoke, revoke_session
 from postroom.live.token import COOKIE, LIFETIME
-from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.runtime import settings
 
@@ -52,9 +49,9 @@ class live_events(MiddlewareMixin):  # noqa: N801 - named in MIDDLEWARE
         """Records the stream's position, and serves the URLs for tokens and for progress."""
         request.live_since = time.time()  # type: ignore[attr-defined]
         if request.path_info == TOKEN_PATH:
-            rights = new_token(request)
+            allowed = new_token(request)
             headers = {"Cache-Control": "no-store", "Content-Type": "text/plain"}
-            return HttpResponse(rights, status=200 if rights else 403, headers=headers)
+            return HttpResponse(allowed, status=200 if allowed else 403, headers=headers)
         if request.path_info == event_progress.PATH:
             return event_progress.answer(request, user_of(request))
         if settings().live_audiences is not None:
@@ -95,11 +92,10 @@ def new_token(request: HttpRequest) -> str:
         request.live_logout = True  # type: ignore[attr-defined]
         return ""
     user = user_of(request)
-    publish = sorted({registry.queue(queue).name for queue in queues()(request)}) if user else []
+    publish = queue_names(queues()(request)) if user else []
     since = getattr(request, "live_since", None)  # not now: rights may have changed since they were read
     request.live_token = token(user, names, since, publish, session_of(request))  # type: ignore[attr-defined]
-    rights = json.dumps([user, sorted(set(names)), publish])
-    return hashlib.blake2b(rights.encode(), digest_size=8).hexdigest()
+    return rights(user, names, publish)
 
 
 def user_of(request: HttpRequest) -> str:

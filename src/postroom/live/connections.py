@@ -131,7 +131,8 @@ class Clients:
         """Resets the connection of a client that is too slow. An orderly close would wait behind the unsent data, and
         without ``SO_LINGER`` the kernel would keep that data for minutes."""
         self.dropped += 1
-        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        if (own := transport.get_extra_info("socket")) is not None:  # otherwise the application's web server has it
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         transport.abort()
 
 

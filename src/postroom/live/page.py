@@ -1,5 +1,7 @@
 """What a page needs in order to receive live events without a gap: a position in the stream, and a token."""
 
+import hashlib
+import json
 import logging
 import time
 from collections.abc import Iterable
@@ -82,5 +84,15 @@ def token(
         raise SettingsError("live events need the setting live_secret, which signs the tokens of browsers")
     if since is not None and not isinstance(since, int | float):
         return token(user, audiences, None, since, session)
-    queues = [registry.queue(each).name for each in ([publish] if isinstance(publish, str | Queue) else publish)]
+    queues = queue_names([publish] if isinstance(publish, str | Queue) else publish)
     return issue(secret, getattr(user, "pk", user), audiences, since=since, publish=queues, session=session)
+
+
+def queue_names(queues: Iterable[Queue[Any] | str]) -> list[str]:
+    """Returns the sorted names of these queues. Raises UnknownQueue."""
+    return sorted({registry.queue(each).name for each in queues})
+
+
+def rights(user: str, audiences: Iterable[str], queues: list[str]) -> str:
+    """Returns a hash of what a user may do, by which a page notices a change."""
+    return hashlib.blake2b(json.dumps([user, sorted(set(audiences)), queues]).encode(), digest_size=8).hexdigest()

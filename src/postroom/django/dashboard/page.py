@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, JsonResponse
-from django.shortcuts import render
 from django.template.loader import render_to_string
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_http_methods
@@ -17,6 +16,8 @@ from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
 from postroom.operate.formatting import first_line
 from postroom.printable import safe
+
+from .without_project import Visitor, render
 
 log = logging.getLogger("postroom")
 
@@ -37,10 +38,15 @@ def page(*methods: str) -> Callable[[View], View]:
                 return view(request, **arguments)
             except PostroomError as error:
                 context = {"heading": "Queues", "error": str(error)}
-                return render(request, "postroom/dashboard/no_answer.html", context, status=503)
+                return HttpResponse(_render(request, "no_answer", context), status=503)
 
-        guarded = never_cache(visible_to("DASHBOARD_VISIBLE_TO")(answered))
-        return require_http_methods(["GET", "HEAD", *methods])(guarded)
+        for_staff = visible_to("DASHBOARD_VISIBLE_TO")(answered)
+
+        @wraps(view)
+        def guarded(request: HttpRequest, **arguments: Any) -> HttpResponseBase:
+            return (answered if isinstance(request.user, Visitor) else for_staff)(request, **arguments)
+
+        return require_http_methods(["GET", "HEAD", *methods])(never_cache(guarded))
 
     return decorate
 
@@ -55,18 +61,29 @@ def answer(request: HttpRequest, name: str, heading: str, context: dict[str, Any
     if queue:
         its |= {"queue": queue, "payloads": may_see_payloads(request.user, queue)}
         its["may_change"] = may_change(request.user, queue)
-    html = render_to_string(f"postroom/dashboard/{name}.html", its, request)
+    html = _render(request, name, its)
     return JsonResponse({"html": html}) if part else HttpResponse(html)
+
+
+def _render(request: HttpRequest, name: str, context: dict[str, Any]) -> str:
+    template, user = f"postroom/dashboard/{name}.html", request.user
+    return (
+        render(template, context, user) if isinstance(user, Visitor) else render_to_string(template, context, request)
+    )
 
 
 def may_see_payloads(user: Any, queue: str) -> bool:
     """Returns whether the user may see this queue's payloads. By default superusers may, except for email."""
     default = getattr(user, "is_superuser", False) and queue not in MAILS
+    if isinstance(user, Visitor):
+        return bool(user.sees_payloads(queue)) if user.sees_payloads else default
     return allowed("DASHBOARD_PAYLOADS_VISIBLE_TO", default, user, queue)
 
 
 def may_change(user: Any, queue: str) -> bool:
     """Returns whether the user may change this queue. By default only superusers may."""
+    if isinstance(user, Visitor):
+        return bool(user.changes(queue)) if user.changes else user.is_superuser
     return allowed("DASHBOARD_CHANGED_BY", getattr(user, "is_superuser", False), user, queue)
 
 

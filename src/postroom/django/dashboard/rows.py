@@ -5,6 +5,7 @@ from collections.abc import Callable
 from textwrap import dedent
 from typing import Any, Final
 
+from django.apps import apps
 from django.conf import settings
 from msgspec import structs
 
@@ -93,7 +94,7 @@ def shown_problems(problems: list[Status]) -> list[Status]:
     app = current_settings().app
 
     def shown(command: str) -> str:
-        if settings.SETTINGS_MODULE:
+        if settings.SETTINGS_MODULE and apps.is_installed("postroom.django"):
             return by_manage(command)
         return f"{command} --app {app}" if app and command else command
 

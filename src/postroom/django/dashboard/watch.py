@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker
 from postroom.consumer.metrics_records import Outcomes
-from postroom.django.apps import import_workers
 from postroom.errors import PostroomError
 from postroom.operate import run_checks
 from postroom.operate.background import Refreshed
@@ -118,7 +117,7 @@ def _load_workers() -> Status | None:
     """Imports the workers, which declare when a queue is too slow. Returns a problem if that fails, because then no
     consumer can start either."""
     try:
-        import_workers()
+        runtime.current().registry.import_workers()
     except Exception as error:
         log.exception("the workers cannot be imported")
         what = f"they cannot be imported, so no consumer can start: {what_and_where(error)}"

@@ -14,7 +14,7 @@ async function refresh() {
     const address = new URL(location.href);
     address.searchParams.set("live", "");
     const response = await fetch(address, { signal: AbortSignal.timeout(30000) });
-    if (response.redirected || response.status === 403) {
+    if (response.redirected || response.status === 401 || response.status === 403) {
       lost.textContent = "You are signed out. Reload the page to sign in.";
       return;
     }

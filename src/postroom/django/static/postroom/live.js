@@ -21,7 +21,8 @@
  * tries again, live.forget(id) gives up. If the worker is once=True, an id never has its effect twice, and one that was
  * given up never has it later.
  *
- * Other pages call live = connect({ url, since, renew, user }).
+ * With mount_live, a page is connected by <script type="module" src="/live/live.js" data-postroom-live="POSITION">, or
+ * calls live = await join({ since, headers }). Other pages call live = connect({ url, since, renew, user }).
  *
  * @typedef {object} Options
  * @property {string} url where the live server is: "/live/", or ":8001/live/" for a port of the page's own host
@@ -30,6 +31,8 @@
  * @property {string} [rights] what that address answers as long as the user's rights are the same; by default every
  *   revocation counts as a change
  * @property {string} [user] the user's id, as in the token; only who has one can publish
+ * @property {"websocket" | "stream" | "poll"} [transport] the best one that the server has; by default the first
+ * @property {() => HeadersInit} [headers] those for `renew`, if the login is not in a cookie
  * @property {EventTarget} [target] where the events go; the document by default
  *
  * @typedef {{ id: string, event?: unknown, events?: { id: string, event: unknown }[], reload?: true }} Message
@@ -53,6 +56,7 @@ const TRANSPORTS = [overWebSocket, overStream, overPolling];
 // ms until each has said something. Some networks neither let a WebSocket through nor refuse it, and a proxy that collects
 // answers lets nothing of a stream through at first.
 const OPENS = [10_000, 5000, SILENT];
+const LASTED = 10_000; // ms after which a stream may end in the ordinary way, and is resumed without telling the page
 const MOST_WAITING = 500; // messages of another tab, while this one asks for what it has missed
 const UNANSWERED = 15_000; // ms without an answer, after which an event is sent again
 const PAUSE = 2000; // ms before an event is sent again that the server could not accept now
@@ -69,11 +73,35 @@ class Unauthorized extends Error {
   }
 }
 
+/**
+ * Connects to the live events that the application has mounted where this script is. Waits until the user is logged in.
+ *
+ * @param {Pick<Options, "since" | "headers" | "target">} options
+ */
+export async function join({ since, headers, target = document } = {}) {
+  const renew = new URL("token", import.meta.url).href;
+  for (let failures = 1; ; failures++) {
+    const response = await askForToken(renew, headers);
+    const rights = response?.ok && (await response.text().catch(() => ""));
+    if (response && rights) {
+      since ||= response.headers.get("Postroom-Position") ?? "";
+      return connect({ ...JSON.parse(rights), rights, since, renew, headers, target });
+    }
+    const refused = response && !response.ok && response.status < 500;
+    target.dispatchEvent(new CustomEvent("live:state", { detail: refused ? "logged out" : "connecting" }));
+    await new Promise((resolve) => {
+      if (refused) document.addEventListener("visibilitychange", resolve, { once: true });
+      else setTimeout(resolve, Math.random() * Math.min(LONGEST_PAUSE, 500 * 2 ** failures));
+    });
+  }
+}
+
 /** @param {Options} options */
-export function connect({ url, since = "", renew, rights, user = "", target = document }) {
+export function connect({ url, since = "", renew, rights, user = "", headers, transport: best, target = document }) {
   const address = new URL(url.startsWith(":") ? `//${location.hostname}${url}` : url, location.href);
   let position = since;
-  let transport = 0; // in TRANSPORTS
+  const first = best === "poll" ? 2 : best === "stream" ? 1 : 0;
+  let transport = first; // in TRANSPORTS
   let fallbackSince = 0; // ms since the epoch
   let failures = 0;
   let revoked = false; // and the page was not told yet
@@ -141,15 +169,23 @@ export function connect({ url, since = "", renew, rights, user = "", target = do
   const interrupt = () => (connection.abort(), wake());
   const tabs = sharing(JSON.stringify([address, renew, rights, user]), accept, change, interrupt);
 
+  /** @param {number} ms */
+  const rest = (ms) =>
+    new Promise((resolve) => {
+      wake = () => resolve(undefined);
+      setTimeout(resolve, ms);
+    });
+
   const run = async () => {
     for (;;) {
       connection = new AbortController();
       // What failed then may work now. But no stream is given up for that.
       const settled = tabs.follows() || (transport === 1 && state === "connected");
-      if (transport && !settled && Date.now() - fallbackSince > FALLBACK) transport = 0;
+      if (transport && !settled && Date.now() - fallbackSince > FALLBACK) transport = first;
       if (!transport) tabs.leave();
       let leads = true;
       let heard = false;
+      const began = Date.now();
       try {
         leads = !transport || tabs.lead();
         if (!leads && !(await tabs.follow(connection.signal))) continue;
@@ -164,18 +200,21 @@ export function connect({ url, since = "", renew, rights, user = "", target = do
           if (!("status" in message)) tabs.received({ since: position, message });
           receive(message);
         };
+        let pause;
         try {
-          await TRANSPORTS[chosen](at, connection.signal, listen, (opened) => (socket = opened));
+          pause = await TRANSPORTS[chosen](at, connection.signal, listen, (opened) => (socket = opened));
         } finally {
           alive.stop();
           connection.abort(); // or a stream that cannot be read stays open
         }
+        if (leads && pause) await rest(Number(pause));
         if (chosen === 2) continue; // a poll ends with its answer
+        if (first === 1 && heard && Date.now() - began > LASTED) continue;
       } catch (error) {
         if (error instanceof Unauthorized) {
           if (error.revoked) tabs.revoke();
           revoked ||= error.revoked;
-          const allowed = await renewed(renew);
+          const allowed = await renewed(renew, headers);
           if (revoked && allowed !== undefined) {
             revoked = false;
             const same = rights !== undefined && rights === allowed;
@@ -196,14 +235,10 @@ export function connect({ url, since = "", renew, rights, user = "", target = do
       change("connecting");
       // Some networks let no WebSocket through, and some no stream. One that has worked will work again.
       if (!heard && ++failures % 2 === 0 && leads && navigator.onLine) {
-        transport = (transport + 1) % TRANSPORTS.length;
+        transport = (transport + 1) % TRANSPORTS.length || first;
         fallbackSince = Date.now();
       }
-      const pause = Math.random() * Math.min(LONGEST_PAUSE, 500 * 2 ** failures);
-      await new Promise((resolve) => {
-        wake = () => resolve(undefined);
-        setTimeout(resolve, pause);
-      });
+      await rest(Math.random() * Math.min(LONGEST_PAUSE, 500 * 2 ** failures));
     }
   };
 
@@ -442,10 +477,19 @@ function reload() {
   setTimeout(() => location.reload(), at - Date.now());
 }
 
-/** The answer with a new token; null if there is none, undefined while the application does not answer. @param {string | undefined} address */
-async function renewed(address) {
+/** @param {string} address @param {Options["headers"]} headers */
+function askForToken(address, headers) {
+  return fetch(address, { cache: "no-store", redirect: "manual", headers: headers?.() }).catch(() => undefined);
+}
+
+/**
+ * The answer with a new token; null if there is none, undefined while the application does not answer.
+ *
+ * @param {string | undefined} address @param {Options["headers"]} headers
+ */
+async function renewed(address, headers) {
   if (!address) return null;
-  const response = await fetch(address, { cache: "no-store", redirect: "manual" }).catch(() => undefined);
+  const response = await askForToken(address, headers);
   if (response === undefined || response.status >= 500) return undefined;
   return response.ok ? response.text().catch(() => undefined) : null;
 }
@@ -508,9 +552,15 @@ async function overStream(address, signal, receive) {
   }
 }
 
-/** @param {URL} address @param {AbortSignal} signal @param {(message: Message) => void} receive */
+/**
+ * Returns the ms until the next poll, which a server asks for if it cannot let a request wait.
+ *
+ * @param {URL} address @param {AbortSignal} signal @param {(message: Message) => void} receive
+ */
 async function overPolling(address, signal, receive) {
-  receive(await (await ask(address, signal, "application/json")).json());
+  const response = await ask(address, signal, "application/json");
+  receive(await response.json());
+  return 1000 * Number(response.headers.get("Postroom-Pause"));
 }
 
 /** @param {URL} address @param {AbortSignal} signal @param {string} accept */
@@ -529,10 +579,13 @@ async function post(address, body) {
 }
 
 const page = document.getElementById("postroom-live");
-if (page) {
+const since = document.querySelector("script[data-postroom-live]")?.getAttribute("data-postroom-live");
+if (page || since !== undefined) {
   // When all scripts of the page are there to listen.
-  const start = () =>
-    Object.assign(globalThis, { live: connect(JSON.parse(/** @type {string} */ (page.textContent))) });
+  const start = async () => {
+    const live = page ? connect(JSON.parse(page.textContent ?? "")) : await join({ since: since ?? "" });
+    Object.assign(globalThis, { live });
+  };
   if (document.readyState === "complete") start();
   else document.addEventListener("DOMContentLoaded", start);
 }

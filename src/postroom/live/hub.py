@@ -1,0 +1,343 @@
+"""What every live server does, whatever it speaks HTTP with: reads the stream of events, admits browsers, and sends
+each the events that it may see.
+
+It keeps no state of its own. Any number of servers read the same stream, and a client may reconnect to any of them.
+"""
+
+import asyncio
+import itertools
+import logging
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from postroom.brokers.base import Broker, Entry, StreamChanged, StreamReader
+from postroom.errors import BrokerError
+from postroom.policy.retry import backoff
+
+from . import from_browsers, presence
+from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, encode, message
+from .from_browsers import Refused
+from .rate_limit import RateLimit
+from .revocations import Revocations
+from .send import EVENTS
+from .token import BadToken, Claims, check
+from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
+
+log = logging.getLogger("postroom.live")
+
+KEEP_ALIVE: Final = 25.0  # seconds; proxies close what is silent for 60
+READ_BACK: Final = 20_000  # entries that clients can resume from right after a start
+FILLED_WITHIN: Final = 60.0  # seconds; it takes 1 to 3
+MAX_BACKOFF: Final = 4.0  # seconds between attempts to reach the broker
+SENT_TOGETHER: Final = 50  # events
+AHEAD: Final = 5.0  # seconds that a client waits for this server to catch up with another one
+BROKER_TIMEOUT: Final = 10.0  # seconds without the broker, after which clients should try another server
+STARTS: Final = 5.0  # seconds; then clients can connect, but must wait for the broker
+MAX_PER_USER: Final = 50  # connections
+CONNECTIONS_EACH_SECOND: Final = 2  # connections or polls of a user, in the long run
+CONNECTIONS_AT_ONCE: Final = 60  # the same, of a user who has made none for a while
+FINE: Final = 120.0  # connections that a user may not make after a flood of pings: a minute
+SLOWEST_READ: Final = 20.0  # seconds for a piece of what was missed
+TOGETHER: Final = 0.05  # seconds that a poll's answer waits for further events
+RECONNECT: Final = b"retry: 2000\n\n"
+"""Tells an ``EventSource`` to reconnect 2 seconds after its stream ends. It never does if the status is not 200."""
+
+STATUSES: Final = {TOKEN_EXPIRED: 401, TOKEN_REVOKED: 410}
+"""The status for each reason to disconnect; 503 for all others. After 401 and 410 a client needs a new token."""
+
+BROKER_LOST: Final = "this server has lost the broker"
+STOPS: Final = "this server stops"
+
+MODULE: Final = Path(__file__).parents[1] / "django" / "static" / "postroom" / "live.js"
+MODULE_HEADERS: Final = {"Cache-Control": "max-age=300", "Access-Control-Allow-Origin": "*"}
+
+
+class Hub:
+    """Reads from ``broker`` and serves browsers. ``secret`` signs their tokens. ``origins``: sites whose pages may
+    connect, such as ``https://example.com``, beside those on the server's own host name."""
+
+    def __init__(self, broker: Broker, secret: str, origins: Sequence[str] = ()) -> None:
+        self._broker = broker
+        self._secret = secret
+        self._origins = origins
+        self.clients = Clients()
+        self._window = Window()
+        self._reader: StreamReader | None = None
+        self._filled = False
+        self._polled: set[str] | None = None  # None if nobody asks who is online
+        self._revocations = Revocations(broker, self._newest, self._close_void)
+        self.connecting = RateLimit(CONNECTIONS_AT_ONCE, CONNECTIONS_EACH_SECOND, FINE)
+        self._publishing = RateLimit(from_browsers.EVENTS_AT_ONCE, from_browsers.EVENTS_EACH_SECOND)
+
+    async def run(
+        self, serving: AbstractAsyncContextManager[object], ready: Callable[[], None] = lambda: None
+    ) -> None:
+        """Follows the stream until cancelled. Enters ``serving`` when clients may connect, and exits it when all are
+        told to leave. Calls ``ready`` once they can receive. Raises BrokerError for a permanent error."""
+        filling = asyncio.gather(self._fill(), self._revocations.read())
+        stack = AsyncExitStack()
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.shield(filling), STARTS)
+            await stack.enter_async_context(serving)
+            _, reader = await filling
+            self._filled = True
+            ready()
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._follow())
+                tasks.create_task(self._revocations.follow(reader))
+                tasks.create_task(self.clients.keep_alive(KEEP_ALIVE, lambda: self._window.position))
+                tasks.create_task(self._watch())
+                tasks.create_task(presence.report(self._present))
+        finally:
+            filling.cancel()
+            self.disconnect(STOPS)
+            await stack.aclose()
+            if self._reader is not None:
+                await self._reader.close()
+
+    def disconnect(self, reason: str) -> None:
+        """Ends the connections of all clients."""
+        for client in self.clients.all():
+            client.close(reason)
+
+    # The stream
+
+    async def _fill(self) -> None:
+        """Reads the newest part of the stream into a new window, until that succeeds."""
+        while True:
+            newest = await self._newest(EVENTS)
+            start = max(0, newest.offset - READ_BACK - REPEATS_WITHIN)
+            reader = await asyncio.to_thread(self._broker.reader, EVENTS, start)
+            try:
+                # A stream that is replaced just now may never reach this offset.
+                async with asyncio.timeout(FILLED_WITHIN):
+                    window = await _read_window(reader, start, newest.offset)
+            except (StreamChanged, TimeoutError) as error:
+                log.warning("the stream of live events cannot be read (%s); trying again until it succeeds", error)
+                await reader.close()
+                continue
+            if self._reader is not None:
+                await self._reader.close()
+            self._reader, self._window = reader, window
+            return
+
+    async def _newest(self, stream: str) -> Entry:
+        """Returns a stream's newest entry, retrying until the broker answers. At startup, raises permanent errors."""
+        for failures in itertools.count(1):
+            try:
+                return await asyncio.to_thread(self._broker.newest, stream)
+            except BrokerError as error:
+                if error.permanent and self._reader is None:
+                    raise
+                log.warning("%s; trying again until it succeeds", error)
+                await asyncio.sleep(backoff(failures, 0.5, random.random(), MAX_BACKOFF))
+        raise AssertionError
+
+    async def _follow(self) -> None:
+        while True:
+            assert self._reader is not None
+            try:
+                entries = await self._reader.read()
+            except StreamChanged as error:
+                log.warning("%s: all pages are told to reload", error)
+                await self._fill()
+                self._send_reload()
+                continue
+            for start in range(0, len(entries), SENT_TOGETHER):
+                added = [self._window.add(entry) for entry in entries[start : start + SENT_TOGETHER]]
+                self.clients.send(event for event in added if event is not None)
+                await asyncio.sleep(0)  # others have their turn
+
+    def _send_reload(self) -> None:
+        for client in self.clients.all():
+            if client.kind is Kind.POLL:
+                client.close("")
+            else:
+                client.transport.write(encode(client.kind, self._window.position, "reload", b"true"))
+
+    def _close_void(self) -> None:
+        for client in self.clients.all():
+            if reason := self._revocations.void(client.claims):
+                client.close(reason)
+
+    @property
+    def broker_lost(self) -> bool:
+        """Whether the broker has never answered, or has been unavailable for so long that clients should move on."""
+        if not self._filled or self._reader is None:
+            return True
+        lost = self._reader.lost_since
+        return lost is not None and time.monotonic() - lost > BROKER_TIMEOUT
+
+    def _present(self) -> Iterable[str]:
+        """Returns the users who are connected, or have polled since the last call."""
+        polled, self._polled = self._polled or set(), set()
+        return polled.union(self.clients.by_user)
+
+    async def _watch(self) -> None:
+        """Disconnects all clients while the broker is unavailable."""
+        while True:
+            await asyncio.sleep(1.0)
+            if self.broker_lost:
+                self.disconnect(BROKER_LOST)
+
+    # Requests
+
+    def health(self) -> tuple[int, dict[str, object]]:
+        """Returns the status and the JSON that answer a health check."""
+        figures = {"clients": len(self.clients), "position": self._window.position, "too_slow": self.clients.dropped}
+        return 503 if self.broker_lost else 200, figures
+
+    def headers(self, origin: str | None, host: str) -> dict[str, str]:
+        """Returns the response headers, including CORS. Raises Refused if the page's origin is not allowed: browsers
+        send the cookie with requests from any page."""
+        common = {"Cache-Control": "no-store", "X-Accel-Buffering": "no", "Vary": "Origin"}
+        if origin is None:
+            return common
+        site = _host(origin)  # none for "null", which pages in a sandbox send
+        if not site or (site != _host(f"//{host}") and origin not in self._origins):
+            raise Refused(403, f"pages of {origin[:200]} may not connect: add it to the setting live_origins")
+        return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
+
+    def claims(self, authorization: str, cookie: Callable[[], str]) -> Claims:
+        """Returns the claims of the token in a request's header, or else in its cookie. Raises Refused."""
+        kind, _, bearer = authorization.partition(" ")
+        token = bearer if kind == "Bearer" else cookie()  # else it is for a proxy
+        try:
+            claims = check(self._secret, token)
+        except BadToken as error:
+            raise Refused(401, str(error)) from None
+        if reason := self._revocations.void(claims):
+            raise Refused(STATUSES[reason], reason)
+        return claims
+
+    def may_connect(self, claims: Claims) -> None:
+        """Raises Refused if the user has too many connections, or connects too often."""
+        if not claims.user:  # nobody in particular: the proxy in front limits by address
+            return
+        if len(self.clients.by_user.get(claims.user, ())) >= MAX_PER_USER:
+            raise Refused(429, f"a user may have {MAX_PER_USER} connections")
+        if not self.connecting.take(claims.user):
+            raise Refused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
+
+    async def publish(self, claims: Claims, data: str | bytes) -> None:
+        """Publishes what a client sent. Raises Refused."""
+        if not self._publishing.take(claims.user):
+            raise Refused(
+                429, f"a user may publish {from_browsers.EVENTS_EACH_SECOND} events a second: send it again later"
+            )
+        await from_browsers.publish(claims, data)
+
+    async def _missed(self, position: str, audiences: Sequence[str]) -> list[StreamEvent] | None:
+        """Returns the next events after ``position``; None if this server cannot resume from there. Nothing is
+        awaited after reading the window, so a client that starts to listen after an empty result misses no event."""
+        until = time.monotonic() + AHEAD
+        while position:
+            try:
+                return self._window.since(position, audiences)
+            except Ahead:
+                if time.monotonic() > until:
+                    return None
+            await asyncio.sleep(0.02)
+        return []
+
+    async def stream(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims, position: str) -> None:
+        """Writes server-sent events to ``transport``, and returns when the response should end."""
+        until = time.monotonic() + KEEP_ALIVE  # then another server may know more
+        while self.broker_lost and time.monotonic() < until:
+            await asyncio.sleep(0.2)
+        if self.broker_lost or self._revocations.void(claims):  # the next request is told so
+            return
+        async with self.connected(kind, transport, claims) as client:
+            await self.catch_up(client, position)
+            await client.closed
+
+    def haste(self, claims: Claims) -> float:
+        """Returns how much of the rate limit the user has used up, from 0 to 1. Polls are slowed down by it, so that
+        a busy audience never drives its users over the limit."""
+        return 1 - self.connecting.left(claims.user) / CONNECTIONS_AT_ONCE
+
+    async def poll(self, transport: asyncio.WriteTransport, claims: Claims, position: str, wait: bool) -> bytes:
+        """Returns the JSON that answers a poll: at once if events were missed, or else, with ``wait``, at the next
+        event. Raises Refused."""
+        if self._polled is not None:
+            self._polled.add(claims.user)
+        async with self.connected(Kind.POLL, transport, claims) as client:
+            missed = await self._missed(position, claims.audiences)
+            if position and missed == [] and wait:
+                self.clients.listen(client)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(KEEP_ALIVE):
+                        await client.closed
+                await asyncio.sleep(TOGETHER)
+                missed = await self._missed(position, claims.audiences)
+            reason = client.closed.result() if client.closed.done() else ""
+            if reason:
+                raise Refused(STATUSES.get(reason, 503), reason)
+        if missed is None:
+            return message(self._window.position, "reload", b"true")
+        events = b",".join(message(event.position, "event", event.data) for event in missed)
+        return message(missed[-1].position if missed else self._window.position, "events", b"[%s]" % events)
+
+    @asynccontextmanager
+    async def connected(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims) -> AsyncIterator[Client]:
+        client = Client(kind, transport, claims)
+        self.clients.add(client)
+        try:
+            yield client
+        finally:
+            self.clients.remove(client)
+
+    async def catch_up(self, client: Client, position: str) -> None:
+        """Sends the events that the client has missed, as fast as it reads, and then subscribes it. So a client that
+        asks for much and reads nothing costs little memory."""
+        kind, transport = client.kind, client.transport
+        while missed := await self._missed(position, client.claims.audiences):
+            if client.closed.done():
+                return
+            transport.write(b"".join(encode(kind, each.position, "event", each.data) for each in missed))
+            position = missed[-1].position
+            await self._sent(transport)
+        if client.closed.done():  # revoked meanwhile, for example
+            return
+        end = encode(kind, self._window.position, "reload", b"true") if missed is None else None
+        transport.write(end or encode(kind, self._window.position))
+        self.clients.listen(client)
+
+    async def _sent(self, transport: asyncio.WriteTransport) -> None:
+        """Waits until the write buffer is empty. Disconnects a client that is too slow, which cancels this task."""
+        await asyncio.sleep(0)  # uvloop writes after this turn of the loop
+        until = time.monotonic() + SLOWEST_READ
+        while transport.get_write_buffer_size():
+            if time.monotonic() > until and not transport.is_closing():
+                self.clients.drop(transport)
+            await asyncio.sleep(0.02)
+
+
+def _host(url: str) -> str | None:
+    try:
+        return urlsplit(url).hostname
+    except ValueError:
+        return None
+
+
+async def _read_window(reader: StreamReader, start: int, newest: int) -> Window:
+    """Reads the stream from ``start`` to ``newest`` into a window. Of the oldest entries only the ids are kept, so
+    that all servers drop the same duplicates."""
+    window = Window()
+    entries = await reader.read()
+    whole = entries[0].offset > start or start == 0  # there is nothing before it
+    while True:
+        for entry in entries:
+            if whole or entry.offset > newest - READ_BACK:
+                window.add(entry)
+            else:
+                window.learn(entry)
+        if entries[-1].offset >= newest:
+            return window
+        entries = await reader.read()

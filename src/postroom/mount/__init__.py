@@ -1,0 +1,96 @@
+"""Mounts the dashboard and live events in an application of FastAPI, Starlette or Flask, or in any other WSGI or ASGI
+application. Nothing is imported or started before the first request."""
+
+import inspect
+import sys
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from typing import Any, TypeVar, cast
+
+from postroom.errors import PostroomError
+
+from .dashboard import Dashboard
+from .live import Live
+from .route import Route
+
+__all__ = ["mount_dashboard", "mount_live"]
+
+App = TypeVar("App")
+
+
+def mount_dashboard(
+    app: App,
+    prefix: str,
+    *,
+    user: Callable[..., Any],
+    visible_to: Callable[[Any], object] | None = None,
+    payloads_visible_to: Callable[[Any, str], object] | None = None,
+    changed_by: Callable[[Any, str], object] | None = None,
+) -> App:
+    """Serves the dashboard below ``prefix``, such as ``"/queues"``.
+
+    ``user`` returns the request's user, or None. It may also raise the framework's HTTP exception, or return a
+    response such as a redirect to the login page. In FastAPI it is a dependency, in Starlette it gets the request, in
+    Flask it gets nothing, and in another WSGI application it gets the environment.
+
+    ``visible_to(user)`` says who sees the pages; by default a user with ``is_staff`` or ``is_superuser``.
+    ``payloads_visible_to(user, queue)`` says who sees payloads and errors, and ``changed_by(user, queue)`` who can
+    make changes; by default a user with ``is_superuser``. Under ASGI, all four functions may be async.
+
+    Changes and returns an application of FastAPI, Starlette or Flask. For any other, returns a new application to
+    serve instead. Raises PostroomError if the extra ``dashboard`` is not installed."""
+    if find_spec("django") is None:
+        raise PostroomError("the dashboard renders its pages with Django: pip install 'postroom[dashboard]'")
+    dashboard = Dashboard(visible_to, payloads_visible_to, changed_by)
+    return cast(App, _mount(app, [Route(_checked(prefix), None, dashboard.answer, user)]))
+
+
+def mount_live(
+    app: App,
+    prefix: str,
+    *,
+    user: Callable[..., Any],
+    audiences: Callable[[Any], Any],
+    queues: Callable[[Any], Any] | None = None,
+    secret: str | None = None,
+) -> App:
+    """Serves live events below ``prefix``, such as ``"/live"``, with the browser's script and its tokens.
+
+    ``user`` and the result are as for ``mount_dashboard``. ``audiences(user)`` returns the names of the audiences
+    that the user may listen to, and ``queues(user)`` the queues to which the user's pages may publish; by default
+    none. ``secret`` signs the tokens, unless there is a setting ``live_secret``.
+
+    Raises SettingsError if ``secret`` is too short."""
+    live, prefix = Live(audiences, queues, secret), _checked(prefix)
+    return cast(App, _mount(app, [Route(prefix, "token", live.token, user), Route(prefix, None, live.answer, None)]))
+
+
+def _checked(prefix: str) -> str:
+    if not prefix.startswith("/") or not set(prefix).isdisjoint("{}<>?#"):
+        raise PostroomError(f'{prefix!r} is no prefix to mount at: write a fixed path, such as "/queues"')
+    return prefix.rstrip("/")
+
+
+def _mount(app: Any, routes: Sequence[Route]) -> Any:
+    if not callable(user := routes[0].user):
+        raise PostroomError(f"user must be a function that returns the request's user, not {type(user).__name__}")
+    if _is(app, "starlette.routing", "Router") or not callable(app):
+        raise PostroomError(f"mount in the application itself, not in its {type(app).__name__}")
+    if _is(app, "flask", "Flask"):
+        from .flask import add_to_flask
+
+        return add_to_flask(app, routes)
+    if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
+        if find_spec("starlette") is None:
+            raise PostroomError("mounting in an ASGI application needs Starlette: pip install starlette")
+        from .asgi import add_to_asgi
+
+        return add_to_asgi(app, routes)
+    from .wsgi import add_to_wsgi
+
+    return add_to_wsgi(app, routes)
+
+
+def _is(app: object, module: str, name: str) -> bool:
+    """Returns whether ``app`` is an instance of this class, without importing the class."""
+    return isinstance(app, getattr(sys.modules.get(module), name, ()))

@@ -1,0 +1,145 @@
+"""Adds routes to an application of FastAPI or Starlette, or in front of any other ASGI application."""
+
+import asyncio
+import inspect
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any, Final
+
+from starlette import requests, responses
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from .route import MAX_BODY, METHODS, Request, Response, Route
+
+SLOWEST_READ: Final = 20.0
+"""Seconds in which a browser must read a piece of a stream."""
+
+
+def add_to_asgi(app: ASGIApp, routes: Sequence[Route]) -> ASGIApp:
+    if isinstance(app, Starlette):
+        for route in routes:
+            _add(app, route)
+        return app
+    ours = add_to_asgi(Starlette(), routes)
+
+    async def both(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"].removeprefix(scope.get("root_path", "")) if scope["type"] == "http" else None
+        mounted = path is not None and f"{path}/".startswith(f"{routes[0].prefix}/")
+        await (ours if mounted else app)(scope, receive, send)
+
+    return both
+
+
+def _add(app: Starlette, route: Route) -> None:
+    """Adds routes instead of a ``Mount``, so that FastAPI resolves ``user`` with the application's overrides."""
+    paths = [f"{route.prefix}/{route.path}"] if route.path else [f"{route.prefix}/{{below:path}}", route.prefix]
+    fastapi = sys.modules.get("fastapi")
+    for path in filter(None, paths):
+        if route.user is not None and fastapi is not None and isinstance(app, fastapi.FastAPI):
+            now, dependency = fastapi.Depends(_now), fastapi.Depends(route.user)
+
+            async def with_dependency(
+                request: requests.Request, began: float = now, user: Any = dependency
+            ) -> responses.Response:
+                return await _answer(route, request, began, user)
+
+            # It has a tag, because applications make the ids of their operations from the first one.
+            app.add_api_route(path, with_dependency, methods=METHODS, include_in_schema=False, tags=["postroom"])
+        else:
+
+            async def endpoint(request: requests.Request) -> responses.Response:
+                return await _answer(route, request, time.time(), route.user and await _user(route.user, request))
+
+            app.router.add_route(path, endpoint, METHODS, include_in_schema=False)
+
+
+async def _now() -> float:
+    return time.time()
+
+
+async def _user(function: Callable[..., Any], request: requests.Request) -> Any:
+    if inspect.iscoroutinefunction(function):
+        return await function(request)
+    user = await run_in_threadpool(function, request)
+    return await user if inspect.isawaitable(user) else user
+
+
+async def _answer(route: Route, request: requests.Request, began: float, user: Any) -> responses.Response:
+    if isinstance(user, responses.Response):
+        return user
+    scope, loop = request.scope, asyncio.get_running_loop()
+    root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
+    # Some servers include the root in the path. With FastAPI(root_path=...) it is missing.
+    whole = scope["path"] if scope["path"].startswith(f"{root}/") else root + scope["path"]
+    below = route.path or request.path_params.get("below")
+    path = "" if below is None else f"/{below}"
+
+    async def awaited(result: Awaitable[Any]) -> Any:
+        return await result
+
+    ours = Request(
+        request.method,
+        whole.removesuffix(path),
+        path,
+        scope["query_string"].decode(errors="replace"),
+        {**request.headers, "cookie": "; ".join(request.headers.getlist("cookie"))},
+        scope.get("scheme") == "https",
+        await _body(request),
+        copy_context(),
+        began,
+        user,
+        lambda result: asyncio.run_coroutine_threadsafe(awaited(result), loop).result(),
+    )
+    return _Sent(await asyncio.wrap_future(route.answer(ours)))
+
+
+async def _body(request: requests.Request) -> bytes:
+    body = bytearray()
+    if request.method == "POST":
+        async for piece in request.stream():
+            body += piece
+            if len(body) > MAX_BODY:
+                break
+    return bytes(body)
+
+
+class _Sent(responses.Response):
+    """Sends a response. Unlike ``StreamingResponse``, it always notices a browser that has left or reads nothing."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(response.body, response.status)
+        self._stream = response.stream
+        own = self.raw_headers if response.stream is None else []  # the length
+        self.raw_headers = own + [(name.lower().encode(), value.encode()) for name, value in response.headers]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._stream is None:
+            await super().__call__(scope, receive, send)
+            return
+        sending = asyncio.create_task(self._send(self._stream, send))
+        left = asyncio.create_task(_disconnect(receive))
+        try:
+            done, _ = await asyncio.wait([sending, left], return_when=asyncio.FIRST_COMPLETED)
+            with suppress(OSError):  # which includes TimeoutError
+                done.pop().result()
+        finally:
+            sending.cancel()
+            left.cancel()
+
+    async def _send(self, stream: AsyncIterator[bytes], send: Send) -> None:
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        await send({"type": "http.response.body", "body": self.body, "more_body": True})
+        async for piece in stream:
+            async with asyncio.timeout(SLOWEST_READ):
+                await send({"type": "http.response.body", "body": piece, "more_body": True})
+        await send({"type": "http.response.body", "body": b""})
+
+
+async def _disconnect(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass

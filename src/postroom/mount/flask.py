@@ -1,0 +1,57 @@
+"""Adds routes to a Flask application, as views, so that its sessions, hooks and error handlers apply."""
+
+import time
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import urlencode
+
+import flask
+from werkzeug.local import LocalProxy
+from werkzeug.wrappers import Response
+
+from postroom.errors import PostroomError
+
+from .route import MAX_BODY, METHODS, Route
+from .wsgi import answer
+
+
+def add_to_flask(app: flask.Flask, routes: Sequence[Route]) -> flask.Flask:
+    if isinstance(routes[0].user, LocalProxy):
+        raise PostroomError("user must be a function: write user=lambda: current_user")
+    blueprint = flask.Blueprint("postroom" + routes[0].prefix.replace("/", "_").replace(".", "_"), __name__)
+    for route in routes:
+        _add(blueprint, route)
+
+    @blueprint.url_value_preprocessor
+    def exempt(*_: object) -> None:
+        """Exempts the routes from Flask-WTF's check, because they have their own. That may be set up after mounting,
+        and this runs before it."""
+        protection = app.extensions.get("csrf")
+        if hasattr(protection, "exempt"):
+            protection.exempt(blueprint)  # type: ignore[union-attr]
+
+    app.register_blueprint(blueprint)
+    return app
+
+
+def _add(blueprint: flask.Blueprint, route: Route) -> None:
+    def view(below: str = "") -> Any:
+        began, user = time.time(), route.user and flask.current_app.ensure_sync(route.user)()
+        if isinstance(user, LocalProxy):
+            user = user._get_current_object()
+        if isinstance(user, Response) or type(user) is tuple:  # what a view returns
+            return user
+        response = answer(route, flask.request.environ, began, user, _body())
+        return flask.Response(response.body, response.status, response.headers)
+
+    for path in [route.path] if route.path else ["", "<path:below>"]:
+        blueprint.add_url_rule(f"{route.prefix}/{path}", route.path or "index", view, methods=METHODS)
+
+
+def _body() -> bytes:
+    request = flask.request
+    if request.mimetype == "application/x-www-form-urlencoded":  # a hook may have parsed it already
+        return urlencode(list(request.form.items(multi=True))).encode()
+    if request.content_length is not None and request.content_length <= MAX_BODY:
+        return request.get_data()
+    return request.stream.read(MAX_BODY + 1)

@@ -1,0 +1,92 @@
+"""Mounted live events: gives the application's users their tokens, and starts a server at the first request."""
+
+import os
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import msgspec
+
+from postroom.errors import SettingsError
+from postroom.runtime import runtime
+from postroom.settings import PARSERS
+from postroom.threads import in_background, new_lock
+
+from .route import Request, Response, plain
+from .users import id_of, logged_in
+
+if TYPE_CHECKING:
+    from .live_server import MountedServer
+
+
+class Live:
+    """The arguments are those of ``mount_live``."""
+
+    def __init__(
+        self, audiences: Callable[[Any], Any], queues: Callable[[Any], Any] | None, secret: str | None
+    ) -> None:
+        if secret is not None:
+            PARSERS["live_secret"](secret, "the argument secret of mount_live")
+        self._audiences = audiences
+        self._queues = queues or (lambda _: ())
+        self._given_secret = secret
+        self._lock = new_lock()
+        self._running: tuple[object, MountedServer] | None = None
+
+    def token(self, request: Request) -> Future[Response]:
+        """Sets the cookie with the user's token, and tells ``join`` of live.js how to connect."""
+        return in_background(lambda: self._token(request), "postroom-live-token")
+
+    def answer(self, request: Request) -> Future[Response]:
+        """Passes a request to this process's server. A fork, other settings or a test's runtime get a new one."""
+        from .live_server import MountedServer
+
+        wanted = os.getpid(), runtime.current(), runtime.current().configuration.version
+        with self._lock:
+            started_for, server = self._running or (None, None)
+            if server is None or started_for != wanted or server.ended:
+                if server is not None:
+                    server.stop()
+                server = MountedServer(self._secret(), runtime.settings().live_origins)
+                self._running = wanted, server
+        return server.answer(request)
+
+    def _token(self, request: Request) -> Response:
+        from postroom.live.page import position, queue_names, rights
+        from postroom.live.token import COOKIE, LIFETIME, issue
+
+        url, transport = self._server_for(request)
+        path = "/" + url.rpartition("//")[2].partition("/")[2]
+        names = request.call(logged_in, request.user) and _listed(request, self._audiences)
+        if not names:
+            return plain(403, "You receive no live events.", request.set_cookie(COOKIE, "", path, "Max-Age=0"))
+        user, queues = request.call(id_of, request.user), queue_names(_listed(request, self._queues))
+        token = issue(self._secret(), user, names, since=request.began, publish=queues)
+        options = {"url": quote(url, "/:[]"), "transport": transport, "user": user}
+        headers = [
+            ("Content-Type", "application/json"),
+            ("Cache-Control", "no-store"),
+            ("Postroom-Position", position()),  # the body changes only with the user's rights
+            request.set_cookie(COOKIE, token, path, f"Max-Age={LIFETIME:.0f}"),
+        ]
+        return Response(200, headers, msgspec.json.encode({**options, "rights": rights(user, names, queues)}))
+
+    def _server_for(self, request: Request) -> tuple[str, str]:
+        """Returns where and how the browser connects: here, unless the setting ``live_url`` names another server."""
+        settings, here = runtime.settings(), f"{request.base}/"
+        if settings.sources["live_url"] != "default" and settings.live_url != here:
+            return settings.live_url, "websocket"
+        return here, "poll" if request.wait_for is None else "stream"
+
+    def _secret(self) -> str:
+        secret = runtime.settings().live_secret or self._given_secret
+        if secret is None:
+            raise SettingsError("live events need a secret that signs the tokens: write mount_live(…, secret=…)")
+        return secret
+
+
+def _listed(request: Request, function: Callable[[Any], Any]) -> list[Any]:
+    """Returns the audiences or queues that a function gives the user. It may return a single one, or None."""
+    found = request.call(function, request.user) or ()
+    return request.call(list, found) if hasattr(found, "__iter__") and not isinstance(found, str) else [found]

@@ -1,0 +1,41 @@
+"""Reads the application's users, which may be models, dicts, or just names or ids."""
+
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from postroom.errors import PostroomError
+
+
+def logged_in(user: Any) -> bool:
+    """Returns False for None and other false values, and for the anonymous users of Flask-Login and Starlette."""
+    return bool(user) and (_field(user, "is_authenticated") is None or flag(user, "is_authenticated"))
+
+
+def flag(user: Any, name: str) -> bool:
+    """Returns whether this attribute, key or method of the user gives True. A text such as "false" does not count."""
+    return _field(user, name) in (True,)
+
+
+def name_of(user: Any) -> str:
+    """Returns what the log calls a user. That is never a model's text, which may contain the hash of a password."""
+    return _first(user, "username", "email", "name", "display_name", "pk", "id", "get_id") or type(user).__name__
+
+
+def id_of(user: Any) -> str:
+    """Returns a user's id. Raises PostroomError if there is none."""
+    found = _first(user, "pk", "id", "get_id", "username")
+    if not found:
+        raise PostroomError(f"live events need the id of this {type(user).__name__}: give it an attribute id")
+    return found
+
+
+def _first(user: Any, *names: str) -> str:
+    if isinstance(user, str | int | UUID):
+        return str(user)
+    return next((str(value) for name in names if (value := _field(user, name)) not in (None, "")), "")
+
+
+def _field(user: Any, name: str) -> Any:
+    value = user.get(name) if isinstance(user, Mapping) else getattr(user, name, None)
+    return value() if callable(value) else value

@@ -1,0 +1,76 @@
+"""Adds routes in front of a WSGI application."""
+
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Future
+from contextvars import copy_context
+from http import HTTPStatus
+from typing import Any
+from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+from postroom.threads import gate
+
+from .route import MAX_BODY, METHODS, Request, Response, Route, plain
+
+
+def add_to_wsgi(app: WSGIApplication, routes: Sequence[Route]) -> WSGIApplication:
+    """Returns the application with these routes. If ``user`` returns a WSGI application, such as a response of
+    Werkzeug or WebOb, that answers the request."""
+
+    def both(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        path = _text(environ.get("PATH_INFO", ""))
+        route = next((each for each in routes if _matches(each, path)), None)
+        if route is None:
+            return app(environ, start_response)
+        began, user = time.time(), route.user and route.user(environ)
+        if callable(user):
+            return user(environ, start_response)  # type: ignore[no-any-return]
+        if environ["REQUEST_METHOD"] in METHODS:
+            response = answer(route, environ, began, user, _body(environ))
+        else:
+            response = plain(405, "This method is not allowed.", ("Allow", ", ".join(METHODS)))
+        status = f"{response.status} {HTTPStatus(response.status).phrase}"
+        start_response(status, [*response.headers, ("Content-Length", str(len(response.body)))])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [response.body]
+
+    return both
+
+
+def answer(route: Route, environ: WSGIEnvironment, began: float, user: Any, body: bytes) -> Response:
+    """Waits for the route's response to this request."""
+    request = Request(
+        environ["REQUEST_METHOD"],
+        _text(environ.get("SCRIPT_NAME", "")).rstrip("/") + route.prefix,
+        _text(environ.get("PATH_INFO", "")).removeprefix(route.prefix),
+        _text(environ.get("QUERY_STRING", "")),
+        {name[5:].lower().replace("_", "-"): value for name, value in environ.items() if name.startswith("HTTP_")},
+        environ.get("wsgi.url_scheme") == "https",
+        body,
+        copy_context(),
+        began,
+        user,
+    )
+    return _result(route.answer(request))
+
+
+def _result(future: Future[Response]) -> Response:
+    """Waits in a way that a native thread can end, also under gevent."""
+    done = gate()
+    future.add_done_callback(lambda _: done.open())
+    while not done.wait(60.0):  # every answer has its own deadlines
+        pass
+    return future.result()
+
+
+def _matches(route: Route, path: str) -> bool:
+    return path == f"{route.prefix}/{route.path}" if route.path else f"{path}/".startswith(f"{route.prefix}/")
+
+
+def _body(environ: WSGIEnvironment) -> bytes:
+    length = environ.get("CONTENT_LENGTH", "")
+    return environ["wsgi.input"].read(min(int(length), MAX_BODY + 1)) if length.isdecimal() else b""
+
+
+def _text(value: str) -> str:
+    """Decodes a part of the URL, whose bytes WSGI has read as Latin-1."""
+    return value.encode("latin-1").decode(errors="replace")

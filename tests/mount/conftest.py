@@ -1,0 +1,53 @@
+"""The sites of ``sites.py`` behind real web servers."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from testbed.rabbit import free_ports
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+
+class Site:
+    """``kind`` is ``uvicorn``, or a worker class of gunicorn. ``root``: the path that a proxy puts before it."""
+
+    def __init__(self, stage: Stage, kind: str, root: str = "") -> None:
+        (port,) = free_ports(1)
+        self.kind, self.stage, self.url = kind, stage, f"http://127.0.0.1:{port}"
+        if kind == "uvicorn":
+            flags = ["--factory", "tests.mount.sites:with_fastapi", "--port", str(port), "--root-path", root]
+            self.process = stage.start("-m", "uvicorn", *flags)
+        else:
+            flags = ["-k", kind, "-b", f"127.0.0.1:{port}", "--no-control-socket", "tests.mount.sites:with_flask()"]
+            self.process = stage.start("-m", "gunicorn", *flags, SCRIPT_NAME=root)
+            self.url += root  # gunicorn expects it in the path, and uvicorn does not
+        stage.until(self._answers)
+
+    def client(self, who: str = "") -> httpx.Client:
+        return httpx.Client(base_url=self.url, cookies={"who": who}, timeout=PATIENCE, trust_env=False)
+
+    def _answers(self) -> bool:
+        try:
+            with self.client() as client:
+                return client.get("/queues/").status_code == 302
+        except httpx.TransportError:
+            return False
+
+
+@pytest.fixture(scope="module")
+def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
+    folder: Path = tmp_path_factory.mktemp("stage")
+    its = Stage(folder, f"sqlite:///{folder}/postroom.db")
+    yield its
+    its.end()
+
+
+@pytest.fixture(scope="module", params=["uvicorn", "sync"])
+def site(stage: Stage, request: pytest.FixtureRequest) -> Iterator[Site]:
+    """FastAPI with uvicorn, and Flask with gunicorn's single thread."""
+    its = Site(stage, request.param)
+    yield its
+    stage.stop(its.process)
