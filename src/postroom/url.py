@@ -1,8 +1,18 @@
 """Parses the URLs of brokers and management APIs, and masks their passwords."""
 
+from typing import Protocol
+
 from msgspec import Struct
 
 from .errors import SettingsError
+
+
+class SQLAlchemyURL(Protocol):
+    def render_as_string(self, hide_password: bool = ...) -> str: ...
+
+
+class PydanticURL(Protocol):
+    def unicode_string(self) -> str: ...
 
 
 class Parts(Struct, frozen=True):
@@ -72,8 +82,47 @@ def masked(text: str) -> str:
     return text
 
 
+def as_text(url: object) -> str:
+    """Returns the setting ``broker`` as text, with its password. It may also be a URL of SQLAlchemy or pydantic.
+    Raises SettingsError."""
+    if hasattr(url, "render_as_string"):
+        text = str(url.render_as_string(hide_password=False))
+        if text.startswith("sqlite"):
+            raise SettingsError(_OWN_FILE)
+        return text
+    if hasattr(url, "unicode_string"):
+        return str(url.unicode_string())
+    if not isinstance(url, str):
+        raise SettingsError(f"the setting broker must be a URL in text, not {type(url).__name__}")
+    return url
+
+
+_OWN_FILE = (
+    "the broker URL is that of the application's SQLite database, which cannot hold the queues, because its "
+    "transactions would lock them: give the broker a file of its own, such as sqlite:///postroom.db"
+)
+
+
+def _without_driver(url: str) -> str:
+    """Removes SQLAlchemy's driver from a URL such as ``postgresql+asyncpg://…``. Raises SettingsError."""
+    scheme, _, rest = url.partition("://")
+    database, plus, _ = scheme.partition("+")
+    if plus and database == "sqlite":
+        raise SettingsError(_OWN_FILE)
+    if not plus or ":" in scheme or database not in ("postgresql", "postgres"):
+        return url
+    if rest.rpartition("@")[0].endswith(":***"):
+        raise SettingsError(
+            "the broker URL has *** for its password, which str() of SQLAlchemy's URL hides: pass the URL itself, as "
+            "in configure(broker=engine.url)"
+        )
+    return f"{database}://{rest}"
+
+
 def absolute(url: str, base: str) -> str:
-    """Returns the broker's URL, with a relative SQLite path resolved against ``base``. Raises SettingsError."""
+    """Returns the broker's URL without SQLAlchemy's driver, and with a relative SQLite path resolved against
+    ``base``. Raises SettingsError."""
+    url = _without_driver(url)
     if not url.startswith("sqlite:"):
         return url
     from pathlib import Path
@@ -97,6 +146,13 @@ def in_namespace(url: str, namespace: str) -> str:
         return f"{url}{'&' if query else '?'}namespace={namespace}"
     before, dot, suffix = url.rpartition(".") if "." in url.rpartition("/")[2] else (url, "", "")
     return url if before.endswith(f".{namespace}") else f"{before}.{namespace}{dot}{suffix}"
+
+
+def namespace_of(url: str) -> str:
+    """Returns the namespace in the URL of a server, or an empty string. Raises SettingsError."""
+    from urllib.parse import parse_qsl
+
+    return checked_namespace(dict(parse_qsl(split(url).query)).get("namespace", ""), "the broker URL")
 
 
 def checked_namespace(namespace: object, source: str) -> str:

@@ -47,6 +47,11 @@ def connect(
         from .memory import MemoryBroker
 
         return MemoryBroker(url)
+    if scheme.partition("+")[0] in ("mysql", "mariadb"):
+        raise SettingsError(
+            "MariaDB and MySQL cannot be the broker: write amqp://user@host/vhost for RabbitMQ, or "
+            "sqlite:///postroom.db if there is one machine"
+        )
     known = (*SCHEMES, "database") if has_database else SCHEMES
     raise SettingsError(f"the broker URL starts with {scheme!r}{did_you_mean(scheme, known)}")
 

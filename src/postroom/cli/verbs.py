@@ -28,6 +28,7 @@ VERBS = {
     "pause": "stop the consumption of a queue on all machines",
     "resume": "resume a paused queue",
     "declare": "create the queues in the broker",
+    "sql": "print the SQL that creates the tables, for a role that may not",
     "deploy": "print the files for supervisord, systemd, cron, Nagios or Prometheus",
     "check": "check consumers, queues, workers or the outbox, as a Nagios plugin",
     "doctor": "find what is wrong with your set-up, and say how to fix it",

@@ -77,3 +77,10 @@ def dialect_of(connection: Any) -> Dialect:
         )
     module = sys.modules[driver]
     return Dialect(_VENDORS[driver], "?" if module.paramstyle == "qmark" else "%s", module.Error)
+
+
+def vendor_of(dialect: str) -> str:
+    """Returns Postroom's name for one of SQLAlchemy's dialects. Raises PostroomError if it is not supported."""
+    if dialect not in SQLALCHEMY_VENDORS:
+        raise PostroomError(f"Postroom has no tables for {dialect}, but for {SUPPORTED}")
+    return SQLALCHEMY_VENDORS[dialect]

@@ -12,7 +12,7 @@ from typing import Any
 
 from postroom.errors import SettingsError, did_you_mean
 from postroom.settings import DEFAULT_BROKER, DJANGO, PARSERS, SETTINGS, Settings, names_database
-from postroom.url import absolute, checked_namespace, in_namespace
+from postroom.url import absolute, as_text, checked_namespace, in_namespace
 
 from .database import ApplicationDatabase
 
@@ -72,9 +72,7 @@ class Configuration:
             value, sources[name] = self._given(name)
             if value is not None:
                 values[name] = value
-        broker = values.get("broker", DEFAULT_BROKER)
-        if not isinstance(broker, str):
-            raise SettingsError(f"the setting broker must be a URL in text, not {type(broker).__name__}")
+        broker = as_text(values.get("broker", DEFAULT_BROKER))
         database, for_tests = None, False
         if names_database(broker):
             database = broker

@@ -1,9 +1,11 @@
 """``bind``, which makes a database of SQLAlchemy the application's database."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from postroom.alembic import ignore_tables
 from postroom.brokers.base import ResultsTable
 from postroom.errors import DeclarationError, PostroomError, SettingsError
 from postroom.outbox import connection as connections
@@ -27,6 +29,8 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     """Makes this the application's database. Raises SettingsError."""
     binding = Binding([source] if other is None else [source, other], app)
     current().configuration.use_database(SQLAlchemyDatabase(binding))
+    if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
+        ignore_tables()
 
 
 class SQLAlchemyDatabase:

@@ -5,9 +5,10 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine
 
+from postroom.brokers.sqlite.schema import APPLICATION
 from postroom.errors import PostroomError
 from postroom.outbox import tables
-from postroom.outbox.dialect import SQLALCHEMY_VENDORS, SUPPORTED
+from postroom.outbox.dialect import vendor_of
 
 
 def create_tables(bind: Connection | Engine) -> None:
@@ -15,7 +16,7 @@ def create_tables(bind: Connection | Engine) -> None:
 
     An engine commits, and a connection leaves that to its caller. In async code, write
     ``await connection.run_sync(create_tables)``. If nothing is missing, this costs one query and needs no privilege.
-    Raises PostroomError for an unsupported database. SQLAlchemy's errors pass through."""
+    Raises PostroomError for an unsupported database, or the broker's SQLite file. Other errors pass through."""
     if isinstance(bind, Engine):
         with bind.begin() as connection:
             create_tables(connection)
@@ -30,11 +31,9 @@ def create_tables(bind: Connection | Engine) -> None:
         result = bind.exec_driver_sql(statement)
         return result.all() if result.returns_rows else ()
 
+    if bind.dialect.name == "sqlite" and execute("PRAGMA application_id")[0][0] == APPLICATION:
+        raise PostroomError(
+            f"{bind.engine.url.database} is both the application's database and the broker, whose queues its "
+            "transactions would lock: give the broker a file of its own, such as sqlite:///postroom.db"
+        )
     tables.create(vendor_of(bind.dialect.name), execute)
-
-
-def vendor_of(dialect: str) -> str:
-    """Returns Postroom's name for one of SQLAlchemy's dialects. Raises PostroomError if it is not supported."""
-    if dialect not in SQLALCHEMY_VENDORS:
-        raise PostroomError(f"Postroom has no tables for {dialect}, but for {SUPPORTED}")
-    return SQLALCHEMY_VENDORS[dialect]

@@ -35,6 +35,12 @@ pytestmark = pytest.mark.postgres
         ("postgresql://app@%2Frun%2Fpg/shop?connect_timeout=2", {"host": "/run/pg", "connect_timeout": "2"}, None),
         ("postgresql://[::1]/shop?namespace=My-1", {"host": "::1", "dbname": "shop"}, "postroom_My-1"),
         ("postgresql://", {}, None),
+        ("postgresql://db1/shop?ssl=require&prepared_statement_cache_size=0", {"sslmode": "require"}, None),
+        ("postgresql://db1/shop?ssl=true", {"sslmode": "require"}, None),
+        ("postgresql://db1/shop?ssl=verify_full", {"sslmode": "verify-full"}, None),
+        ("postgresql://app@/shop?host=/cloudsql/a:b:1", {"host": "/cloudsql/a:b:1"}, None),
+        ("postgresql://app@/shop?unix_sock=/run/pg/.s.PGSQL.5433", {"host": "/run/pg", "port": "5433"}, None),
+        ("postgresql:///shop?host=db1:5433&host=db2", {"host": "db1,db2", "port": "5433,"}, None),
     ],
 )
 def test_a_url_says_what_psql_understands(url: str, found: dict[str, str], tables_in: str | None) -> None:

@@ -12,6 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError, PostroomError
 
+from . import schema
 from .connection import Server
 
 _ROUTE: Final = re.compile(
@@ -82,12 +83,7 @@ def failure(error: Exception, server: Server) -> BrokerError:
 def grants(server: Server) -> str:
     """Returns the GRANT statements that let this role use tables that another role owns."""
     role = server.role or conninfo_to_dict(server.conninfo).get("user", "USER")
-    schema, user = f'"{server.schema}"', f'"{role}"'
-    rights = "GRANT SELECT, INSERT, UPDATE, DELETE ON"
-    return (
-        f"GRANT USAGE ON SCHEMA {schema} TO {user}; {rights} ALL TABLES IN SCHEMA {schema} TO {user};"
-        f" ALTER DEFAULT PRIVILEGES IN SCHEMA {schema} {rights} TABLES TO {user}"
-    )
+    return "; ".join(schema.grants(server.schema, f'"{role}"'))
 
 
 @contextmanager

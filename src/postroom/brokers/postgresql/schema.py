@@ -19,15 +19,16 @@ Entries of streams stay in ``entries``. ``offsets`` has their order, as ``offset
 ``lane`` names a queue, or one of its shards (``lanes.py``). Times are the server's, in seconds since the epoch.
 """
 
-from typing import Final
-
-from psycopg import errors
+import re
+from typing import TYPE_CHECKING, Final
 
 from postroom.errors import BrokerError
 
 from . import cancellations
-from .connection import Connection
-from .namespace import lock_number
+from .namespace import lock_number, within
+
+if TYPE_CHECKING:  # Alembic's plugin and ``postroom sql`` use this module without psycopg
+    from .connection import Connection
 
 SCHEMA: Final = "postroom"
 
@@ -203,10 +204,12 @@ _VERSION: Final = "SELECT coalesce(max(number), 0) FROM postroom.version"
 """Selects the schema's version, which is 0 if all tables were truncated."""
 
 
-def prepare(connection: Connection) -> None:
+def prepare(connection: "Connection") -> None:
     """Creates or upgrades the tables, and costs one query if they are current. Processes may call it concurrently.
 
     Raises psycopg.Error, or BrokerError if this role may not create the tables or a newer Postroom has made them."""
+    from psycopg import errors
+
     try:
         ((version,),) = connection.execute(_VERSION)
     except errors.UndefinedTable:
@@ -220,34 +223,73 @@ def prepare(connection: Connection) -> None:
         _make(connection)
 
 
-def _make(connection: Connection) -> None:
+def _make(connection: "Connection") -> None:
+    from psycopg import errors
+
     server = connection.server
     schema = f'"{server.schema}"'
+    ((number, user, there),) = connection.execute(
+        "SELECT current_setting('server_version_num')::int, current_user, to_regnamespace($1) IS NOT NULL", (schema,)
+    )
+    if number < OLDEST:
+        raise BrokerError(f"{server.shown} is PostgreSQL {number // 10000}: upgrade it to 14 or newer")
     try:
         with connection.round_trip() as trip:
-            trip.execute("SELECT pg_advisory_xact_lock($1)", (lock_number(server.schema, "tables"),))
-            ((number, user, there, made),) = trip.execute(
-                "SELECT current_setting('server_version_num')::int, current_user, to_regnamespace($1) IS NOT NULL,"
-                " to_regclass($2) IS NOT NULL",
-                (schema, f"{schema}.version"),
-            ).fetchall()
-            if number < OLDEST:
-                raise BrokerError(f"{server.shown} is PostgreSQL {number // 10000}: upgrade it to 14 or newer")
-            if not there:
-                trip.execute(f"CREATE SCHEMA {schema}")
-            for statement in () if made else TABLES.split(";"):
-                trip.execute(statement)
-            trip.execute("INSERT INTO postroom.version SELECT 1 WHERE NOT EXISTS (SELECT FROM postroom.version)")
-            ((version,),) = trip.execute(_VERSION).fetchall()
-            # A table lock blocks all publishers, even while it is only waiting for a long transaction.
-            trip.execute("SELECT set_config('lock_timeout', '1s', true)")
-            for step in range(version, VERSION):
-                for statement in UPGRADES[step]:
-                    trip.execute(statement)
-            trip.execute("UPDATE postroom.version SET number = greatest(number, $1)", (VERSION,))
+            trip.execute(upgrade(server.schema))
     except errors.InsufficientPrivilege as error:
         how = "ALTER SCHEMA {} OWNER TO" if there else "CREATE SCHEMA {} AUTHORIZATION"
+        said = str(error).partition("\n")[0]  # the context quotes the statement
         raise BrokerError(
-            f"{server.shown}: this role may not make or upgrade Postroom's tables ({error}); an administrator of"
-            f' the database must run: {how.format(schema)} "{user}"'
+            f"{server.shown}: this role may not make or upgrade Postroom's tables ({said}). Unless a migration runs"
+            f" what `postroom sql --role {user}` prints, an administrator of the database must run:"
+            f' {how.format(schema)} "{user}"'
         ) from error
+
+
+def upgrade(schema: str) -> str:
+    """Returns one statement that creates the schema, or upgrades it from any version. Processes may run it
+    concurrently."""
+    steps = "".join(
+        f"IF ({_VERSION}) <= {step} THEN\n" + "".join(f"{each.strip()};\n" for each in UPGRADES[step]) + "END IF;\n"
+        for step in range(1, VERSION)
+    )
+    # A table lock blocks all publishers, even while it is only waiting for a long transaction. Hence the timeout.
+    statement = f"""DO $upgrade$
+DECLARE
+    previous_timeout text := current_setting('lock_timeout');
+BEGIN
+PERFORM pg_advisory_xact_lock({lock_number(schema, "tables")});
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '{schema}') THEN
+CREATE SCHEMA "{schema}";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = '{schema}' AND tablename = 'version') THEN
+{TABLES.strip()};
+END IF;
+INSERT INTO postroom.version SELECT 1 WHERE NOT EXISTS (SELECT FROM postroom.version);
+PERFORM set_config('lock_timeout', '1s', true);
+{steps}UPDATE postroom.version SET number = greatest(number, {VERSION});
+PERFORM set_config('lock_timeout', previous_timeout, true);
+END
+$upgrade$"""  # noqa: S608
+    return within(statement, schema)
+
+
+def grants(schema: str, role: str) -> list[str]:
+    """Returns the statements that let a role, whose name is quoted, use the tables that another role owns."""
+    rights = "GRANT SELECT, INSERT, UPDATE, DELETE ON"
+    return [
+        f'GRANT USAGE ON SCHEMA "{schema}" TO {role}',
+        f'{rights} ALL TABLES IN SCHEMA "{schema}" TO {role}',
+        f'ALTER DEFAULT PRIVILEGES IN SCHEMA "{schema}" {rights} TABLES TO {role}',
+    ]
+
+
+def schema_of(namespace: str) -> str:
+    return f"{SCHEMA}_{namespace}" if namespace else SCHEMA
+
+
+def is_table(schema: str, name: str) -> bool:
+    """Returns whether this is one of the broker's tables, in any namespace."""
+    if schema.partition("_")[0] != SCHEMA:
+        return False
+    return name in re.findall(r"TABLE (?:IF NOT EXISTS )?postroom\.(\w+)", f"{TABLES}{UPGRADES}")

@@ -1,0 +1,27 @@
+"""The SQL that creates everything that Postroom needs in a database, for another role than the application's."""
+
+from postroom.brokers.postgresql import schema
+from postroom.outbox import tables
+
+
+def statements(vendor: str, namespace: str | None, role: str | None) -> list[str]:
+    """Returns idempotent statements that create or upgrade the tables, and that let ``role`` use them.
+
+    On PostgreSQL they include the broker's schema for ``namespace``, unless that is None. SQLite has no roles."""
+    result = tables.statements(vendor)
+    broker = schema.schema_of(namespace) if vendor == "postgresql" and namespace is not None else None
+    if broker is not None:
+        result.append(schema.upgrade(broker))
+    if role is None or vendor == "sqlite":
+        return result
+    name = _quoted(role, '"') if vendor == "postgresql" else "@".join(_quoted(p, "`") for p in role.rsplit("@", 1))
+    result += [f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {name}" for table in tables.TABLES]
+    if broker is not None:
+        result += schema.grants(broker, name)
+        # The broker advances its sequences after a move by logical replication.
+        result.append(f'GRANT SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA "{broker}" TO {name}')
+    return result
+
+
+def _quoted(name: str, quote: str) -> str:
+    return f"{quote}{name.replace(quote, quote * 2)}{quote}"

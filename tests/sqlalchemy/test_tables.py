@@ -1,0 +1,32 @@
+"""``create_tables``."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from sqlalchemy import NullPool, create_engine, inspect
+
+from postroom.brokers.connect import connect
+from postroom.errors import PostroomError
+from postroom.outbox.tables import TABLES
+from postroom.sqlalchemy import create_tables
+from testbed.database import Database
+
+
+def test_processes_that_start_together_create_the_tables(database: Database) -> None:
+    engine = create_engine(database.url, poolclass=NullPool)
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(create_tables, [engine] * 4))
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DROP TABLE postroom_inbox")
+        create_tables(connection)
+    assert set(inspect(engine).get_table_names()) == set(TABLES)
+
+
+def test_the_file_of_the_broker_is_refused(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    with closing(connect(url)) as broker:
+        broker.declare("jobs", False)
+    with pytest.raises(PostroomError, match="a file of its own"):
+        create_tables(create_engine(url, poolclass=NullPool))
