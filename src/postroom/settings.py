@@ -10,6 +10,7 @@ from .errors import SettingsError
 from .url import masked
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
+DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
 WORKERS = "workers"

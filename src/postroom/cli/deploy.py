@@ -4,7 +4,7 @@ settings."""
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_pool_size, add_seconds, pool_flags
+from .input import add_grace, add_pool_size, pool_flags
 
 OUTPUTS = ("supervisor", "systemd", "cron", "nagios", "prometheus")
 
@@ -17,7 +17,7 @@ def add_arguments(parser: Any) -> None:
         help="the name after postroom- in the file; by default the application's, in Django the project folder's",
     )
     add_pool_size(parser)
-    add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
+    add_grace(parser)
 
 
 def run(args: Any) -> None:

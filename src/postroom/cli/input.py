@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from postroom.settings import DEFAULT_GRACE
 from postroom.url import masked
 
 from .errors import UsageError
@@ -36,6 +37,11 @@ def add_pool_size(parser: Any) -> None:
     parser.add_argument(
         "--threads", metavar="N", type=up_to(1000), help="the threads in each process of that pool; 1 by default"
     )
+
+
+def add_grace(parser: Any) -> None:
+    """Adds the option that says how long a consumer waits at shutdown."""
+    add_seconds(parser, "--grace", DEFAULT_GRACE, "time for running events to finish at shutdown")
 
 
 def pool_flags(args: Any) -> list[str]:

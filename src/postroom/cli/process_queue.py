@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_pool_size, add_seconds, address, pool_flags, seconds
+from .input import add_grace, add_pool_size, address, pool_flags, seconds
 
 if TYPE_CHECKING:
     from postroom.consumer.choice import Choice
@@ -19,7 +19,7 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     add_pool_size(parser)
-    add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
+    add_grace(parser)
     parser.add_argument(
         "--kill-after",
         metavar="SECONDS",

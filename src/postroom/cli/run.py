@@ -4,7 +4,7 @@ import os
 from typing import Any
 
 from .app_and_broker import application_for
-from .input import add_pool_size, add_seconds, pool_flags
+from .input import add_grace, add_pool_size, pool_flags
 
 
 def add_arguments(parser: Any) -> None:
@@ -15,7 +15,7 @@ def add_arguments(parser: Any) -> None:
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
     add_pool_size(parser)
-    add_seconds(parser, "--grace", 8.0, "time for running events to finish at shutdown")
+    add_grace(parser)
 
 
 def run(args: Any) -> None:

@@ -60,13 +60,13 @@ class Options(Struct, frozen=True):
     app: str
     queues: Choice
     flags: dict[str, str]
-    grace: float = 8.0
-    each: bool = False
-    health: tuple[str, int] | None = None
-    log: LogStyle = LogStyle()
-    kill_after: float = 8.0
-    pool: PoolSize | None = None
-    forks: bool = True
+    grace: float
+    each: bool
+    health: tuple[str, int] | None
+    log: LogStyle
+    kill_after: float
+    pool: PoolSize | None
+    forks: bool
 
     def __repr__(self) -> str:
         return masked(super().__repr__())

@@ -17,13 +17,12 @@ from postroom.policy.checks import CheckState
 from postroom.queues import registry
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import connect, settings
-from postroom.settings import Settings
+from postroom.settings import DEFAULT_GRACE, Settings
 from postroom.url import masked
 
 from .import_application import load
 from .run_checks import LATE
 
-DEFAULT_GRACE = 8.0
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""
 
