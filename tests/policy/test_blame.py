@@ -26,6 +26,22 @@ def test_blame(in_hand: list[list[int]], overdue: list[int], guilty: list[int], 
     assert blame(in_hand, overdue) == (guilty, groups)
 
 
+@pytest.mark.parametrize(
+    ("in_hand", "overdue", "on_loop", "guilty", "groups"),
+    [
+        ([[1], [2]], [1], {1: "a", 2: "a"}, [1], []),  # one queue has the loop to itself
+        ([[1], [2]], [1], {1: "a", 2: "b"}, [], [[1], [2]]),  # either may have blocked it
+        ([[1], [2], [3]], [3], {1: "a", 2: "b"}, [3], []),
+        ([[1], [2], [3], [4]], [1, 3], {1: "a", 2: "b"}, [3], [[1], [2]]),
+        ([[1, 2], [3]], [3], {1: "a", 2: "a", 3: "b"}, [], [[1, 2], [3]]),  # a batch runs again as a whole
+    ],
+)
+def test_blame_on_a_shared_loop(
+    in_hand: list[list[int]], overdue: list[int], on_loop: dict[int, str], guilty: list[int], groups: list[list[int]]
+) -> None:
+    assert blame(in_hand, overdue, on_loop) == (guilty, groups)
+
+
 def test_a_batch_is_halved_until_one_is_named() -> None:
     group, starts = list(range(50)), 0
     while len(group) > 1:

@@ -99,11 +99,6 @@ class Dispatcher:
         free, fair = self._free(), -(-self._capacity // max(1, len(sharing)))
         return {queue: min(self.bounds[queue.name].total, max(self.held(queue) + free, fair)) for queue in sharing}
 
-    def running(self, queue: QueueState) -> list[InFlightEvent]:
-        """Returns the queue's events that any executor of this consumer holds."""
-        events = chain.from_iterable(executor.events.values() for executor in self._executors.all)
-        return [event for event in events if event.delivery.queue == queue.name]
-
     def _share(self, queues: list[QueueState]) -> None:
         """Hands out the free threads one at a time. Then sends events ahead, unless another queue needs a thread."""
         turns = [self._rank(queue) for queue in queues] if self._free() else []
@@ -167,8 +162,8 @@ class Dispatcher:
 
     def _with_executors(self, queue: QueueState) -> tuple[list[InFlightEvent], Iterable[InFlightEvent]]:
         """Returns the queue's events that executors hold, and those of them that have not started."""
-        running = self.running(queue)
-        return running, filter(self._executors.has_not_started, running)
+        events = self._executors.events(queue.name)
+        return events, filter(self._executors.has_not_started, events)
 
     def _busy(self, executor: ExecutorProcess) -> int:
         return sum([slots for name, slots in executor.slots.items() if name in self._sharing])

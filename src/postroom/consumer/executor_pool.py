@@ -139,7 +139,6 @@ class ExecutorPool:
         self._serving = True
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
-            queue.slots = self._dispatcher.bounds[queue.name].total
             queue.attach(self.feed, self._quarantine.arrived)
             if not self._able:
                 self._deliveries.unsubscribe(queue)
@@ -312,10 +311,6 @@ class ExecutorPool:
         for queue in queues:
             if queue.throttling is not None and queue.feed != self.feed:
                 queue.feed()
-
-    def running(self, queue: QueueState) -> list[InFlightEvent]:
-        """Returns the queue's events that any executor of this consumer holds."""
-        return self._dispatcher.running(queue)
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
         """Sends events to the executor, and checks time limits until no executor of the pool has events."""

@@ -148,6 +148,10 @@ class Executors:
         """Returns whether an executor holds the event and has not started it."""
         return any(executor.has_not_started(event) for executor in self.all)
 
+    def events(self, queue: str) -> list[InFlightEvent]:
+        """Returns the events of the queue that the executors hold."""
+        return [event for executor in self.all for event in executor.events.values() if event.delivery.queue == queue]
+
     def load(self, queue: str) -> int:
         """Returns how many events of the queue the executors hold."""
         return sum(executor.load.get(queue, 0) for executor in self._processes)

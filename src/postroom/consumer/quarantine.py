@@ -43,7 +43,6 @@ class Pool(Protocol):
     def served(self) -> list[QueueState]: ...
     def start_one(self, alone: bool) -> ExecutorProcess: ...
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
-    def running(self, queue: QueueState) -> list[InFlightEvent]: ...
 
 
 class Quarantine:
@@ -71,12 +70,8 @@ class Quarantine:
             self.open()  # the events that were running will run again, alone
         if executor.stopping and not executor.overdue:
             running = []  # we have ended it
-        # A worker that blocks the shared event loop makes the async events of other queues overdue too.
-        on_loop = [slot[0] for slot in running if executor.is_async(slot[0])]
-        if executor.overdue.isdisjoint(on_loop) or len({event.delivery.queue for event in on_loop}) == 1:
-            on_loop = []
-        guilty, groups = blame([slot for slot in running if slot[0] not in on_loop], list(executor.overdue))
-        groups += [[event] for event in on_loop]
+        on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
+        guilty, groups = blame(running, list(executor.overdue), on_loop)
         for event in guilty:
             self._settlement.crashed(event, how)
         fed = [queue for group in reversed(groups) for queue in self._settlement.wait_again(group, alone=True)]
@@ -155,7 +150,7 @@ class Quarantine:
         if queue.throttling is None:
             return True
         (event,) = queue.alone[0]  # a queue with limits has no batches
-        return queue.throttling.has_room(event, self._pool.running(queue))
+        return queue.throttling.has_room(event, self._executors.events(queue.name))
 
     def open(self) -> None:
         """Starts the quarantine executor, unless it exists or is waiting for a restart."""

@@ -1,20 +1,27 @@
 """Decides which event killed an executor."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
 E = TypeVar("E", bound=Hashable)
 
 
-def blame(running: Sequence[Sequence[E]], overdue: Sequence[E]) -> tuple[list[E], list[list[E]]]:
+def blame(
+    running: Sequence[Sequence[E]], overdue: Sequence[E], on_loop: Mapping[E, str] | None = None
+) -> tuple[list[E], list[list[E]]]:
     """Returns the events that are to blame for an executor's death, and the groups that must run again in isolation.
 
     ``running`` has the event or batch of each busy slot. ``overdue`` are the events past their hard time limit, if
-    the executor was killed for that; then no other event is blamed.
+    the executor was killed for that; then no other event is blamed. ``on_loop`` has the queue of each running event
+    of an async worker.
 
     An event that ran alone is to blame. If several ran, each runs again alone, and a batch in halves, until a single
     event kills its executor.
     """
+    if on_loop and len(set(on_loop.values())) > 1 and any(event in on_loop for event in overdue):
+        # A worker that blocks the shared event loop makes the async events of other queues overdue too.
+        guilty, groups = blame([slot for slot in running if slot[0] not in on_loop], overdue)
+        return guilty, groups + [list(slot) for slot in running if slot[0] in on_loop]
     if overdue:
         over = set(overdue)
         running = [slot for slot in running if over.intersection(slot)]
