@@ -38,7 +38,7 @@ SOAKS = {
     "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
 }
 BENCHES = {
-    "jobs": "compares real jobs of a Django project with a plain loop and other systems (rows: orm, waiting, size)",
+    "jobs": "compares real jobs with a plain loop and other systems (rows: orm, waiting, size, sqlalchemy)",
     "sqlite": "compares the SQLite broker with plain sqlite3 and Huey",
     "rabbitmq": "compares with a C client and other Python systems (rows: drains, peers, work, publish, latency)",
     "postgresql": "compares with bare statements and other Python systems, also beside an open transaction"

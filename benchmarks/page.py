@@ -38,6 +38,12 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "the same, started by `manage.py`": ("size/postroom by manage.py/cpu", SECONDS),
         "Celery with 4 processes: memory": ("size/celery/mb", MEGABYTES),
         "Celery with 4 processes: CPU time of the start": ("size/celery/cpu", SECONDS),
+        **{
+            f"async SQLAlchemy, {how}: {system}": (f"sqlalchemy_{concurrency}/{name}/rate", PER_SECOND)
+            for concurrency, how in ((1, "one job at a time"), (5, "five at a time"))
+            for system in ("a plain loop", "Postroom", "Taskiq", "SAQ", "Procrastinate")
+            for name in [system.split()[-1].lower()]
+        },
     },
     "sqlite": {
         "publish, one by one": ("events_a_second/publish one", PER_SECOND),

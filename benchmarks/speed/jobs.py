@@ -5,6 +5,7 @@
   a backlog of about a second in turn, so that a change in the machine's speed affects all alike.
 - ``waiting``: jobs that wait for an HTTP server, as a share of the rate that their concurrency allows.
 - ``size``: the memory, the start and the processes of a worker for many queues.
+- ``sqlalchemy``: async jobs without Django. See ``jobs_async``.
 
 A measurement fails unless each of its jobs has run exactly once. Celery's broker is RabbitMQ; all other systems use
 the project's database.
@@ -19,6 +20,7 @@ from typing import Any
 from benchmarks.processes import cpu, cpu_of_ended_children, pss, tree
 from benchmarks.result import Result
 from benchmarks.scene import scene, until
+from benchmarks.speed import jobs_async
 from benchmarks.speed.bench import Figures, rounded, rounds
 from benchmarks.speed.jobs_bench import Contender, Project, Site, SlowServer
 from testbed.waiting import PATIENCE
@@ -211,4 +213,4 @@ def _footprint(project: Project, site: Site, processes: int) -> Figures:
         return {"cpu": used, "mb": sum(map(pss, pids)), "processes": len(pids)}
 
 
-ROWS = {"orm": _orm, "waiting": _waiting, "size": _size}
+ROWS = {"orm": _orm, "waiting": _waiting, "size": _size, "sqlalchemy": jobs_async.measure}

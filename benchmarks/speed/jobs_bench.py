@@ -33,6 +33,7 @@ class Contender(Struct):
     settings: dict[str, Any] = {}
     database: dict[str, Any] = {}
     package: str = "postroom"
+    publisher: str = "benchmarks.apps.orders.publisher"
 
 
 class Project:
@@ -106,9 +107,7 @@ class Site:
         self._here = project.here
         self._worker = [project.python, "-m", *contender.worker.split()] if contender.worker else []
         self._environment = environment
-        self._publisher = self._here.talk_to(
-            "-m", "benchmarks.apps.orders.publisher", python=project.python, **environment
-        )
+        self._publisher = self._here.talk_to("-m", contender.publisher, python=project.python, **environment)
         self._migrated = False
 
     @contextmanager
@@ -129,7 +128,7 @@ class Site:
             rabbit.kill_group(worker)
 
     def ask(self, *request: object) -> Any:
-        """Calls a function of ``benchmarks.apps.orders.publisher``, and returns its result."""
+        """Calls a function of the publisher, and returns its result."""
         self._wait_for_migrations()
         print(json.dumps(request), file=self._publisher.stdin, flush=True)
         return self._answer()
