@@ -22,7 +22,7 @@ from tests.project import Project
         (["dead", "list", "invites"], 1, "did you mean 'invites-"),
         (["purge_queue", "invites", "--yes"], 1, "did you mean 'invites-"),
         (["queues", "--app", "shoop"], 1, "there is no module 'shoop'"),
-        (["queues", "--app", "shop:app"], 1, "there is no module 'shop:app' to import; did you mean 'shop'?"),
+        (["queues", "--app", "shop:app"], 1, "module 'shop' has no 'app'"),
         (["queues", "--app", "shop/queues.py"], 1, "did you mean 'shop.queues'?"),
         (["queues", "--app", "broken"], 1, "broken cannot be imported: ZeroDivisionError: division by zero (/"),
         (["queues", "--app", "crooked"], 1, "crooked cannot be imported: SyntaxError: "),

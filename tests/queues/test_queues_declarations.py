@@ -160,7 +160,9 @@ def test_what_cannot_be_a_worker() -> None:
     class Unfinished(Worker[Any]): ...
 
     class Lazy(Worker[Any]):
-        async def consume(self, event: Any) -> None: ...
+        async def start(self) -> None: ...
+
+        def consume(self, event: Any) -> None: ...
 
     class Yields(BatchWorker[Any]):
         def consume_batch(self, events: list[Any]) -> Iterator[int]:  # type: ignore[override]
@@ -184,8 +186,8 @@ def test_what_cannot_be_a_worker() -> None:
         (7, "must be a Worker"),
         (print, "must be a Worker"),
         (Unfinished, "does not define consume"),
-        (Lazy, "consume is async or a generator"),
-        (Yields, "consume_batch is async or a generator"),
+        (Lazy, "start is async, and consume is not"),
+        (Yields, "consume_batch is a generator"),
         (generator, "is a generator"),
         (async_generator, "is a generator"),
         (no_argument, r"no_argument\(\) cannot be a worker"),

@@ -88,7 +88,7 @@ def _refuse_django_project(verb: str, app: str | None) -> None:
 
 def _source_paths(app: str) -> list[Path]:
     """Returns the folders of the application's package, or the file of its module, without importing it."""
-    found = find_spec(app.partition(".")[0])
+    found = find_spec(re.split(r"[.:]", app)[0])
     if found is None:
         return []
     return [Path(place) for place in found.submodule_search_locations or [found.origin or "."]]

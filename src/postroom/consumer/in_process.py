@@ -10,9 +10,11 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from postroom.child_processes import handle_signal
+from postroom.executor.callers_loop import CallersLoop
 from postroom.executor.executor import declare, drain_unused_outbox
 from postroom.executor.protocol import Start
 from postroom.runtime.runtime import connect
+from postroom.runtime.worker_loop import current_loop
 
 from .choice import Choice, chosen
 from .inline import InlineConsumer
@@ -30,9 +32,11 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     serving = chosen(declared, queues)
     broker, log, loop = connect(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
+    current_loop.set(workers_loop := CallersLoop())
 
     def wait(coroutine: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+        # The tasks that a lifespan has started run meanwhile.
+        return workers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
     consumer = InlineConsumer(broker, loop, wait, log)
     for queue in serving:
@@ -48,4 +52,5 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     writing.cancel()
     wait(schedules.stop())
     wait(metrics.finish())
+    workers_loop.close()
     return 0

@@ -15,6 +15,7 @@ from postroom.brokers.base import Broker, Delivery
 from postroom.executor import burial
 from postroom.executor.async_worker import consume_here
 from postroom.executor.consume import consume_batch, consume_one
+from postroom.executor.lifespans import Lifespans
 from postroom.executor.protocol import (
     SENT,
     Done,
@@ -29,7 +30,6 @@ from postroom.executor.runner import QueueRunner
 from postroom.executor.slot import Slot
 from postroom.policy.verdict import Moment
 from postroom.queues import registry
-from postroom.queues.assign import WorkerKind
 from postroom.wire.headers import marked
 from postroom.wire.message import Headers, Message
 
@@ -51,7 +51,7 @@ Job = Callable[[], None]
 
 class InlineConsumer:
     """Runs workers on the thread that calls ``run``, and everything else on ``loop``. ``wait`` must run a coroutine
-    on that loop and return its result."""
+    on that loop and return its result. Async workers run on ``current_loop``, which the caller sets."""
 
     def __init__(
         self,
@@ -66,6 +66,7 @@ class InlineConsumer:
         self.settlement = self.deliveries.settlement
         self._loop = loop
         self._wait = wait
+        self._lifespans = Lifespans()
         self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
         self._slot = Slot(self._scoreboard)
         self._messages: list[Done | Failed] = []  # what an executor would send
@@ -87,9 +88,12 @@ class InlineConsumer:
                 job()
         finally:
             self._wait(self.deliveries.session.close())
-            for report in self.reports.values():
-                report.runner.stop()
-            self._scoreboard.close()
+            try:
+                for report in self.reports.values():
+                    report.runner.stop()
+            finally:
+                self._scoreboard.close()
+                self._lifespans.stop()
 
     def stop(self) -> None:
         """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
@@ -154,7 +158,7 @@ class InlineConsumer:
         called: asyncio.Future[None] = self._loop.create_future()
 
         def call() -> None:
-            self.buried(event, burial.notify(event.queue, letter))
+            self.buried(event, burial.notify(event.queue, letter, self._lifespans))
             self._loop.call_soon_threadsafe(called.set_result, None)
 
         self._calls.append(call)
@@ -169,7 +173,8 @@ class InlineConsumer:
             log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
 
     def start(self, queue: str) -> Report:
-        """Starts the queue's worker. Exceptions from its setup propagate."""
+        """Starts the queue's worker, and before it the lifespans. Exceptions from their setup propagate."""
+        self._lifespans.start()
         report = Report(
             self.runner_for(queue),
             self._scoreboard,
@@ -183,17 +188,16 @@ class InlineConsumer:
         return QueueRunner(registry.assignments()[queue])
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
-        """Consumes one event or one batch. An async worker gets an event loop of its own, so it cannot be called on a
-        running one."""
+        """Consumes one event or one batch, and waits for it."""
         report = self.reports.get(queue.name) or self.start(queue.name)
         messages = [event.delivery.message for event in events]
         items = [Item(m.id, m.body, m.headers, m.published, place) for place, m in enumerate(messages, 1)]
         slot, runner = self._slot, report.runner
-        if runner.kind == WorkerKind.BATCH:
-            consume_batch(report, items, slot)
-        elif runner.kind == WorkerKind.ASYNC:
+        if runner.kind.is_async:
             self._scoreboard.mark_all([item.place for item in items], SENT)
             consume_here(report, items, slot)
+        elif runner.kind.is_batch:
+            consume_batch(report, items, slot)
         else:
             for item in items:
                 consume_one(report, item, slot, True)

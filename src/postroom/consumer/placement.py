@@ -8,7 +8,7 @@ from collections.abc import Callable
 from postroom.errors import DeclarationError, PostroomError
 from postroom.executor.protocol import Declared, QueueDeclaration
 from postroom.policy.main_thread import wants_main_thread
-from postroom.queues.assign import DEFAULT_TIMEOUT, WorkerKind
+from postroom.queues.assign import DEFAULT_TIMEOUT
 
 from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
@@ -172,4 +172,4 @@ def _is_small(queue: QueueDeclaration) -> bool:
     is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     single = (queue.processes or 1) == (queue.concurrency or 1) == 1
-    return short and single and queue.kind != WorkerKind.ASYNC and not queue.dedicated
+    return short and single and not queue.kind.is_async and not queue.dedicated

@@ -34,8 +34,8 @@ class PoolSize(Struct, frozen=True):
         if self.threads is None:
             return Bounds(executors, each, each * executors)
         declared = queue.concurrency is not None or queue.processes is not None
-        if queue.kind == WorkerKind.ASYNC:  # it needs no threads
-            each = each if declared else self.processes * self.threads
+        if queue.kind.is_async:  # it needs no threads
+            each = each if declared or queue.kind.is_batch else self.processes * self.threads
             return Bounds(executors, each, each * executors)
         if declared:
             total = each * (queue.processes or 1)
@@ -49,8 +49,8 @@ class PoolSize(Struct, frozen=True):
 
     def fitted(self, queues: Sequence[QueueDeclaration]) -> "PoolSize":
         """Returns this size without the processes that these queues could never use."""
-        usable = sum(self.bounds(queue).total for queue in queues if queue.kind != WorkerKind.ASYNC)
-        loops = max((self.bounds(queue).executors for queue in queues if queue.kind == WorkerKind.ASYNC), default=0)
+        usable = sum(self.bounds(queue).total for queue in queues if not queue.kind.is_async)
+        loops = max((self.bounds(queue).executors for queue in queues if queue.kind.is_async), default=0)
         processes = min(self.processes, max(usable, loops))
         if usable or self.threads is None:
             return PoolSize(processes, self.threads)

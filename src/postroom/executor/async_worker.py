@@ -1,18 +1,19 @@
-"""Async workers: one event loop for all of them, on a thread of its own, and one task for each event."""
+"""Async workers: one event loop for all of them, and one task for each event or batch."""
 
 import asyncio
 import contextlib
-import threading
 from collections import deque
 from concurrent.futures import Future
 from functools import partial
 
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
+from postroom.runtime.worker_loop import current_loop
 from postroom.wire import headers as h
 from postroom.wire.event import event_of
 
-from .protocol import SENT, Item, Scoreboard
+from .consume import Job, Opened, begin_part, end_part, items_of
+from .protocol import RUNNING, SENT, Item, Scoreboard
 from .report import Report
 from .slot import Slot
 from .stack import of_task
@@ -65,22 +66,26 @@ class WorkerTasks:
         self._report = report
         self._slots = slots
         self._most = 0  # how many events may run at a time
-        self._waiting: deque[Item] = deque()
+        self._waiting: deque[Job] = deque()
+        self._is_batch = report.runner.kind.is_batch
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
         self._end: Future[None] | None = None
 
     def put(self, items: list[Item], slots: int) -> None:
-        """Queues events to be consumed, ``slots`` at a time."""
+        """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
         self._most = slots
-        self._waiting.extend(items)
+        self._waiting.extend([list(items)] if self._is_batch else items)
         self._loop.call_soon_threadsafe(self._begin)
 
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
-        return [item.place for item in iter(self._next, None)]
+        places: list[int] = []
+        while (job := self._next()) is not None:
+            places += [item.place for item in items_of(job)]
+        return places
 
-    def _next(self) -> Item | None:
+    def _next(self) -> Job | None:
         try:
             return self._waiting.popleft()
         except IndexError:  # perhaps another thread has just taken it
@@ -93,25 +98,26 @@ class WorkerTasks:
         return self._end
 
     def _begin(self) -> None:
-        while len(self._tasks) < self._most and (item := self._next()) is not None:
+        while len(self._tasks) < self._most and (job := self._next()) is not None:
             if len(self._tasks) >= self._most:  # ``put`` has lowered the number just now
-                self._waiting.appendleft(item)
+                self._waiting.appendleft(job)
                 break
             slot = self._slots.take()
-            task = self._loop.create_task(self._consume(item, slot), context=self._runner.context.copy())
+            task = self._loop.create_task(self._consume(job, slot), context=self._runner.context.copy())
             self._tasks.add(task)  # the loop itself holds it weakly
-            task.add_done_callback(partial(self._ended, item, slot))
+            task.add_done_callback(partial(self._ended, job, slot))
         if self._end is not None and not self._end.done() and not self._tasks:
             self._end.set_result(None)
 
-    def _ended(self, item: Item, slot: Slot, task: "asyncio.Task[None]") -> None:
+    def _ended(self, job: Job, slot: Slot, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        if self._report.scoreboard.states[item.place] == SENT:
-            self._waiting.appendleft(item)
+        # A batch is emptied when it starts.
+        if job if isinstance(job, list) else self._report.scoreboard.states[job.place] == SENT:
+            self._waiting.appendleft(job)
         self._slots.free.append(slot)
         self._begin()
 
-    async def _consume(self, item: Item, slot: Slot) -> None:
+    async def _consume(self, job: Job, slot: Slot) -> None:
         runner = self._runner
         task = asyncio.current_task()
         assert task is not None
@@ -120,7 +126,7 @@ class WorkerTasks:
         slot.stack = partial(of_task, task)
         runner.compose()
         with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
-            await self._attempt(item, slot)
+            await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
         slot.vacate()
 
     async def _attempt(self, item: Item, slot: Slot) -> None:
@@ -129,8 +135,7 @@ class WorkerTasks:
         reply: bytes | None = None
         try:
             slot.arm(item.place)
-            # An extension reads from a database before it admits a step.
-            payload = await asyncio.to_thread(runner.open, item) if h.STEP in item.headers else runner.open(item)
+            payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
             events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
             attempt = Attempt(runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping)
             returned = await runner.call(attempt)
@@ -139,12 +144,51 @@ class WorkerTasks:
         except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
             error = raised
         why = slot.disarm()
-        if isinstance(error, asyncio.CancelledError):
-            if why is not None:
-                error = why.with_traceback(error.__traceback__)
-            elif not error.args:
-                error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
-        self._report.settle(item, error, reply, slot.started, not self._waiting)
+        self._report.settle(
+            item, error if error is None else _cause(error, why), reply, slot.started, not self._waiting
+        )
+
+    async def _attempt_batch(self, batch: list[Item], slot: Slot) -> None:
+        """Consumes a batch. If it fails, its halves are queued as the next batches, and so get tasks of their own."""
+        report, runner, items = self._report, self._runner, batch.copy()
+        batch.clear()
+        report.scoreboard.mark_all([item.place for item in items], RUNNING)
+        good: list[Opened] = []
+        for item in items:
+            try:
+                slot.arm(item.place)  # decoding runs the application's code too
+                payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+                good.append((item, event_of(runner.name, item), payload))
+            except BaseException as raised:  # noqa: BLE001 - it is the failure of this event
+                report.settle(item, _cause(raised, slot.disarm()), None, slot.started, False)
+        error: BaseException | None = None
+        try:
+            if good:
+                slot.arm(good[0][0].place)
+                await runner.call(begin_part(report, good, partial(_restart_time_limit, slot, slot.started)))
+        except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
+            error = raised
+        why = slot.disarm()
+        if good:
+            halves = end_part(
+                report, good, error if error is None else _cause(error, why), slot.started, not self._waiting
+            )
+            self._waiting.extendleft([item for item, _, _ in half] for half in reversed(halves))
+
+
+def _opens_slowly(item: Item) -> bool:
+    """Returns whether an extension uses a database before it admits the event."""
+    return h.STEP in item.headers or h.CANCELS in item.headers
+
+
+def _cause(error: BaseException, why: BaseException | None) -> BaseException:
+    """Returns the exception to report for a worker's ``error``. ``why`` its slot has cancelled it, if so."""
+    if isinstance(error, asyncio.CancelledError):
+        if why is not None:
+            return why.with_traceback(error.__traceback__)
+        if not error.args:
+            error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
+    return error
 
 
 def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) -> None:
@@ -153,39 +197,9 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
         slot.restart(limit)
 
 
-class LoopThread:
-    """The event loop of all async workers of an executor. ``loop`` runs until ``finish``."""
-
-    def __init__(self, scoreboard: Scoreboard) -> None:
-        self.loop = asyncio.new_event_loop()
-        self.slots = Slots(scoreboard, self.loop)
-        self._over = False
-        self._thread = threading.Thread(target=self._run, name="postroom-async", daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        while not self._over:
-            # A worker may stop the loop, and sys.exit in a task that it started ends it. The other events go on.
-            with contextlib.suppress(SystemExit, KeyboardInterrupt):
-                self.loop.run_forever()
-
-    def finish(self, workers: list[WorkerTasks]) -> None:
-        """Waits until the workers have consumed their remaining events, and then stops the loop."""
-        for worker in workers:
-            worker.end().result()
-        asyncio.run_coroutine_threadsafe(self.loop.shutdown_asyncgens(), self.loop).result()
-        self._over = True
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join()
-
-
 def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
-    """Consumes events of an async worker, one after the other, on the calling thread and an event loop of its own."""
-    with asyncio.Runner() as own:
-        loop = own.get_loop()
-        tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop)
-        tasks.put(items, 1)
-        end = tasks.end()
-        end.add_done_callback(lambda _: loop.stop())
-        while not end.done():  # a worker may stop the loop too
-            loop.run_forever()
+    """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
+    loop = current_loop.get()
+    tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)
+    tasks.put(items, 1)
+    loop.wait(tasks.end())

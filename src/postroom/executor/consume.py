@@ -17,6 +17,16 @@ from .slot import Slot
 
 T = TypeVar("T")
 
+Job = Item | list[Item]
+"""An event, or a batch."""
+
+Opened = tuple[Item, Event, Any]
+"""An event of a batch, with its decoded payload."""
+
+
+def items_of(job: Job) -> list[Item]:
+    return job if isinstance(job, list) else [job]
+
 
 def consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
     """Consumes one event on the calling thread, and reports its outcome. ``idle``: no other event waits behind it."""
@@ -50,7 +60,7 @@ def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
 def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
     runner, scoreboard = report.runner, report.scoreboard
     scoreboard.mark_all([item.place for item in items], RUNNING)
-    good: list[tuple[Item, Event, Any]] = []
+    good: list[Opened] = []
     bad = 0
     while (opened := len(good) + bad) < len(items):
         # Decoding runs the application's code too (upgrade, validators), so it has the time limit as well.
@@ -61,24 +71,38 @@ def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
     stack = [good] if good else []
     while stack:
         part = stack.pop()
-        places = [item.place for item, _, _ in part]
-        scoreboard.mark_all(places, RUNNING)
-        messages, events, payloads = zip(*part, strict=True)
-        attempt = Attempt(runner.name, messages, events, list(payloads), runner.clock, slot.restart)
-        _, error = _attempt(slot, places[0], copy_context().run, runner.call, attempt)
-        if error is None:
-            scoreboard.mark_all(places, FINISHED)
-            report.done(places, time.monotonic() - slot.started, not stack)
-        elif len(part) == 1:
-            report.settle(part[0][0], error, None, slot.started, not stack)
-        else:
-            scoreboard.mark_all(places, SENT)
-            # The first half is on top, so events keep their order.
-            middle = len(part) // 2
-            stack += [part[middle:], part[:middle]]
+        attempt = begin_part(report, part, slot.restart)
+        _, error = _attempt(slot, part[0][0].place, copy_context().run, runner.call, attempt)
+        # The first half is on top, so events keep their order.
+        stack += reversed(end_part(report, part, error, slot.started, not stack))
 
 
-def _open(runner: QueueRunner, items: list[Item], good: list[tuple[Item, Event, Any]]) -> None:
+def begin_part(report: Report, part: list[Opened], restart_time_limit: Callable[..., None]) -> Attempt:
+    """Marks a batch, or a part of one, as running, and returns its attempt."""
+    runner = report.runner
+    report.scoreboard.mark_all([item.place for item, _, _ in part], RUNNING)
+    messages, events, payloads = zip(*part, strict=True)
+    return Attempt(runner.name, messages, events, list(payloads), runner.clock, restart_time_limit)
+
+
+def end_part(
+    report: Report, part: list[Opened], error: BaseException | None, started: float, idle: bool
+) -> list[list[Opened]]:
+    """Reports the outcome of a batch, or of a part of one. If several events have failed together, returns their two
+    halves instead, which must run again."""
+    places = [item.place for item, _, _ in part]
+    if error is None:
+        report.scoreboard.mark_all(places, FINISHED)
+        report.done(places, time.monotonic() - started, idle)
+    elif len(part) == 1:
+        report.settle(part[0][0], error, None, started, idle)
+    else:
+        report.scoreboard.mark_all(places, SENT)
+        return [part[: len(part) // 2], part[len(part) // 2 :]]
+    return []
+
+
+def _open(runner: QueueRunner, items: list[Item], good: list[Opened]) -> None:
     """Decodes the events and appends them to ``good``. Raises at the first event that cannot run."""
     for item in items:
         payload = runner.open(item)

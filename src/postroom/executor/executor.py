@@ -7,7 +7,7 @@ import signal
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -18,13 +18,15 @@ from postroom.brokers.connect import may_join_transactions
 from postroom.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import discovery, exception_text, project, registry
-from postroom.queues.assign import Assignment, WorkerKind
+from postroom.queues.assign import Assignment
 from postroom.queues.worker import BatchWorker, Worker
 from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import current, override, settings
+from postroom.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.threads import patched_by_gevent
 
 from . import burial, fork, worker_log
+from .lifespans import Lifespans
 from .own_thread import OwnThread
 from .protocol import (
     PROTOCOL,
@@ -84,9 +86,14 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     while isinstance(message := next(channel.inbox), Fork):
         channel = _forked(channel, message, declared, start.foreground)
     channel.expects_fork = False
-    started, threads = _started(chain([message], channel.inbox), channel, log)
-    if not started:
-        return
+    current_loop.set(loop := WorkerLoop())
+    with closing(loop), ExitStack() as stops:
+        started, threads = _started(chain([message], channel.inbox), channel, log, stops)
+        if started:
+            _serve(started, threads, channel, log)
+
+
+def _serve(started: list[Started], threads: int | None, channel: "Channel", log: worker_log.WorkerLog) -> None:
     workers = Workers(started, threads, Scoreboard(channel.scoreboard_fd), channel.send)
     log.running = workers.running
     handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
@@ -94,8 +101,6 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     drain_unused_outbox()
     channel.send(Ready())
     workers.run(channel.inbox)
-    for each in started:
-        _stop(*each)
 
 
 class Channel:
@@ -132,7 +137,7 @@ class Channel:
 def _forked(channel: Channel, request: Fork, declared: Declared, foreground: bool) -> Channel:
     """Forks this process. Returns a new channel in the copy, and the same one in the original. If the fork fails, the
     consumer finds the copy's socket closed."""
-    if any(queue.kind == WorkerKind.ASYNC for queue in declared.queues):
+    if any(queue.kind.is_async for queue in declared.queues):
         from . import async_worker  # noqa: F401 - the copies share it
     handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
@@ -235,16 +240,31 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
     )
 
 
-def _started(inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog) -> tuple[list[Started], int | None]:
-    """Starts the workers of the queues that the consumer names. Returns all of them or none, and the most threads for
-    them. An executor that runs the hooks for dead letters stays in this function until it is stopped."""
+def _started(
+    inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
+) -> tuple[list[Started], int | None]:
+    """Starts the lifespans, and the workers of the queues that the consumer names. Returns all workers or none, and
+    the most threads for them. ``stops`` gets what must be stopped at the end. An executor that runs the hooks for
+    dead letters stays in this function until it is stopped."""
     started: dict[str, Started] = {}
+
+    def give_up(reason: str) -> None:
+        channel.send(StartFailed(reason))
+        os._exit(1)
+
+    lifespans = Lifespans(give_up)
+    stops.callback(lifespans.stop)
     while not isinstance(message := next(inbox), Stop):
         if isinstance(message, CallHooks):
-            errors = burial.notify(message.queue, message.item, message.crashed)
+            errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
             channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
             continue
         assert isinstance(message, Serve)
+        try:
+            lifespans.start()
+        except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
+            channel.send(StartFailed(exception_text.of_start(error)))
+            break
         reasons, assignments = {}, registry.assignments()
         for name in message.queues:
             if name in started:
@@ -254,6 +274,7 @@ def _started(inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog) 
                 its = _start(assignments[name], message.threads)
                 refuse_gevent()  # its start may have replaced Python's threads
                 started[name] = its
+                stops.callback(_stop, *its)
             except PostroomError as error:
                 reasons[name] = str(error)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
@@ -264,20 +285,18 @@ def _started(inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog) 
         channel.send(Unable(reasons))
         if not started:
             break
-    for each in started.values():
-        _stop(*each)
     return [], None
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:
     """Starts a worker. A class with ``__init__``, ``start`` or ``stop`` may use objects that are bound to one
-    thread. So it gets a thread of its own, unless all workers run on the main thread."""
+    thread. So it gets a thread of its own, unless it is async or all workers run on the main thread."""
     target = assignment.target
     has_hooks = isinstance(target, type) and any(
         getattr(target, hook) not in (getattr(Worker, hook), getattr(BatchWorker, hook))
         for hook in ("__init__", "start", "stop")
     )
-    if threads == 1 or not has_hooks:
+    if threads == 1 or not has_hooks or assignment.kind.is_async:
         return QueueRunner(assignment), None
     thread = OwnThread(f"postroom-{assignment.queue.name}")
     return thread.call(partial(QueueRunner, assignment)), thread

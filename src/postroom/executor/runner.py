@@ -5,6 +5,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Container
+from contextlib import AbstractContextManager
 from contextvars import copy_context
 from functools import partial
 from threading import Event
@@ -15,7 +16,9 @@ from postroom.policy.verdict import FailureKind
 from postroom.queues.assign import Assignment, WorkerKind
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current
+from postroom.runtime.worker_loop import current_loop
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.event import event_of
@@ -33,13 +36,19 @@ class QueueRunner:
     Each event begins with a copy of ``context``. It has the context variables that imports and the worker's ``start``
     have set, so what one event sets never reaches the next."""
 
-    def __init__(self, assignment: Assignment, clock: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self,
+        assignment: Assignment,
+        clock: Callable[[], float] | None = None,
+        to_sync: Callable[[Any], Any] | None = None,
+    ) -> None:
         """Starts the worker. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
-        replaces that of the runtime."""
+        replaces that of the runtime. ``to_sync`` converts an async worker, which then runs as a synchronous one."""
         self.queue = assignment.queue
         self.name = name = assignment.queue.name
         self.options = assignment.options
         self.kind = assignment.kind
+        self._starts_on_loop = self.kind.is_async
         self.clock = clock or current().clock
         self.stopping = Event()
         """Set when the process waits for the running events so that it can exit."""
@@ -50,12 +59,14 @@ class QueueRunner:
         consume: Callable[[Any], Any] = assignment.target
         self.context = copy_context()
         if inspect.isclass(assignment.target):
-            self._worker = self.context.run(assignment.target)
-            consume = self._worker.consume_batch if self.kind == WorkerKind.BATCH else self._worker.consume
-            self.context.run(self._worker.start)
+            self._worker = self._set_up(assignment.target)
+            consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
+            self._set_up(self._worker.start)
+        if to_sync is not None and self.kind.is_async:
+            consume, self.kind = to_sync(consume), WorkerKind.BATCH if self.kind.is_batch else WorkerKind.FUNCTION
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
-        self._inner = (_in_this_process_async if self.kind == WorkerKind.ASYNC else _in_this_process)(consume)
+        self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)
         self._version = -1
         try:
             for extension in reversed(self._select(Extension.wrap)):
@@ -143,7 +154,7 @@ class QueueRunner:
                 if h.REPLY_TO in headers
                 else f"it expired {late:.1f} s ago"
             )
-        if self.kind == WorkerKind.BATCH and h.awaits_result(headers):
+        if h.awaits_result(headers) and self.kind.is_batch:
             raise Unsupported(
                 f"queue {self.name!r} has a batch worker, which returns no results for requests or steps; "
                 "publish to it instead"
@@ -173,7 +184,26 @@ class QueueRunner:
 
     def stop(self) -> None:
         if self._worker is not None:
-            self.context.run(self._worker.stop)
+            self._set_up(self._worker.stop)
+
+    def _set_up(self, method: Callable[[], Any]) -> Any:
+        """Calls the constructor, ``start`` or ``stop`` of a worker class. That of an async one runs on the loop."""
+
+        def call() -> Any:
+            with around_start():
+                return method()
+
+        async def call_on_loop() -> Any:
+            with around_start():
+                returned = method()
+                return await returned if inspect.isawaitable(returned) else returned
+
+        return current_loop.get().call(call_on_loop, self.context) if self._starts_on_loop else self.context.run(call)
+
+
+def around_start() -> AbstractContextManager[object]:
+    """Enters what the extensions put around the start and the stop of a worker class or a lifespan."""
+    return entered([each.around_start for each in current().extensions.select(Extension.around_start)])
 
 
 _forks = 0

@@ -6,9 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from postroom.queues.assign import WorkerKind
-
-from .consume import consume_batch, consume_one
+from .consume import Job, consume_batch, consume_one, items_of
 from .own_thread import OwnThread
 from .protocol import Item, Scoreboard
 from .report import Report
@@ -17,9 +15,6 @@ from .worker_log import Running
 
 KEPT_THREADS: Final = 64
 """Without a limit on threads, a queue takes over another's idle thread only once the executor has this many."""
-
-Job = Item | list[Item]
-"""An event, or a batch."""
 
 
 class WorkerThread:
@@ -78,7 +73,7 @@ class ThreadPool:
     def running(self) -> list[Running]:
         """Returns the events that the threads are consuming."""
         jobs = [(each.queue, each.job) for each in self.threads if each.slot.place]
-        return [(queue, [item.id for item in _items(job)]) for queue, job in jobs if job is not None]
+        return [(queue, [item.id for item in items_of(job)]) for queue, job in jobs if job is not None]
 
 
 class QueueThreads:
@@ -99,7 +94,7 @@ class QueueThreads:
         """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
         with self._pool.lock:
             self._slots = slots
-            self._jobs.extend([items] if self._report.runner.kind == WorkerKind.BATCH else items)
+            self._jobs.extend([items] if self._report.runner.kind.is_batch else items)
             for _ in range(min(slots - self._active, len(self._jobs))):
                 self._active += 1
                 thread = self._own if self._own_is_idle else self._pool.acquire(self)
@@ -150,14 +145,10 @@ class QueueThreads:
         left: list[int] = []
         with suppress(IndexError):
             while True:
-                left += [item.place for item in _items(self._jobs.popleft())]
+                left += [item.place for item in items_of(self._jobs.popleft())]
         return left
 
     def join(self) -> None:
         """Waits until no event runs or waits."""
         with self._ended:
             self._ended.wait_for(lambda: not self._active)
-
-
-def _items(job: Job) -> list[Item]:
-    return job if isinstance(job, list) else [job]

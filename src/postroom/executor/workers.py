@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
-from postroom.queues.assign import WorkerKind
+from postroom.runtime.worker_loop import current_loop
 from postroom.wire import event
 
 from .own_thread import OwnThread, exit_on_error
@@ -19,7 +19,7 @@ from .slot import Slot
 from .threads import QueueThreads, ThreadPool
 
 if TYPE_CHECKING:
-    from .async_worker import LoopThread, WorkerTasks
+    from .async_worker import Slots, WorkerTasks
 
 MAX_PROGRESS_LENGTH: Final = 100  # characters
 
@@ -39,7 +39,7 @@ class Workers:
         self._main = OwnThread(None) if threads == 1 else None
         self._pool = ThreadPool(scoreboard, threads, self._main)
         self._queues: dict[str, QueueThreads | WorkerTasks] = {}
-        self._loop: LoopThread | None = None
+        self._async_slots: Slots | None = None
         self._reports: list[Report] = []
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
@@ -50,11 +50,12 @@ class Workers:
         for runner, thread in started:
             report = Report(runner, scoreboard, send, self._waiting, recycles)
             self._reports.append(report)
-            if runner.kind == WorkerKind.ASYNC:
+            if runner.kind.is_async:
                 from . import async_worker
 
-                self._loop = self._loop or async_worker.LoopThread(scoreboard)
-                self._queues[runner.name] = async_worker.WorkerTasks(report, self._loop.slots, self._loop.loop)
+                loop = current_loop.get().loop
+                self._async_slots = self._async_slots or async_worker.Slots(scoreboard, loop)
+                self._queues[runner.name] = async_worker.WorkerTasks(report, self._async_slots, loop)
             else:
                 self._queues[runner.name] = QueueThreads(report, self._pool, thread)
 
@@ -75,8 +76,9 @@ class Workers:
             reader.start()
             exit_on_error(self._main.run)
             reader.join()
-        if self._loop is not None:
-            self._loop.finish([each for each in self._queues.values() if not isinstance(each, QueueThreads)])
+        for queue in self._queues.values():
+            if not isinstance(queue, QueueThreads):
+                queue.end().result()
         for report in self._reports:
             report.flush()
 
@@ -86,7 +88,7 @@ class Workers:
             slot.enforce()
 
     def _slots(self) -> list[Slot]:
-        return [*(() if self._loop is None else self._loop.slots.all), *(each.slot for each in self._pool.threads)]
+        return [*(self._async_slots.all if self._async_slots else ()), *(each.slot for each in self._pool.threads)]
 
     def _read(self, inbox: Iterator[Any]) -> None:
         queues = self._queues

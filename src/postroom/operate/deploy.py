@@ -120,7 +120,10 @@ def plan(
             f"{broker.url} lives in one process, so there is nothing to deploy: use sqlite://, postgresql:// or amqp://"
         )
     programs = Programs(
-        name=app, command=[sys.executable, "-m", "postroom"], app=[f"--app={app}"], directory=str(Path.cwd())
+        name=app.partition(":")[0],
+        command=[sys.executable, "-m", "postroom"],
+        app=[f"--app={app}"],
+        directory=str(Path.cwd()),
     )
     if hasattr(module, "postroom_programs"):
         programs = module.postroom_programs()

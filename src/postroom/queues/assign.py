@@ -24,20 +24,26 @@ DEFAULT_TIMEOUT = 300.0
 
 
 class WorkerKind(StrEnum):
-    """What a queue is assigned to: a ``Worker``, a ``BatchWorker``, a plain function or an async one."""
+    """What a queue is assigned to: a ``Worker``, a ``BatchWorker``, a plain function, an async function or
+    ``Worker``, or an async ``BatchWorker``."""
 
     WORKER = "worker"
     BATCH = "batch"
     FUNCTION = "function"
     ASYNC = "async"
+    ASYNC_BATCH = "async batch"
 
     @property
     def is_async(self) -> bool:
-        return self is WorkerKind.ASYNC
+        return self in _ASYNC_KINDS
 
     @property
     def is_batch(self) -> bool:
-        return self is WorkerKind.BATCH
+        return self in _BATCH_KINDS
+
+
+_ASYNC_KINDS = frozenset((WorkerKind.ASYNC, WorkerKind.ASYNC_BATCH))
+_BATCH_KINDS = frozenset((WorkerKind.BATCH, WorkerKind.ASYNC_BATCH))
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -90,12 +96,12 @@ class _OtherOptions(Options, frozen=True, kw_only=True):
 class AssignQueue(_OtherOptions, frozen=True):
     """Assigns the decorated worker to ``queue``, which is a Queue or a name.
 
-    The worker is a ``Worker`` or ``BatchWorker`` subclass, or a plain or async function of one event. If only a name
-    is given, the payload type is read from the worker's annotation.
+    The worker is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async. If only a
+    name is given, the payload type is read from the worker's annotation.
 
     - ``timeout``: seconds that one ``consume`` may take, or None. Then ``TimeLimitReached`` is raised in it, and
       8 seconds later its process is killed.
-    - ``concurrency``: how many events one executor runs at once, on threads or, for async functions, as tasks.
+    - ``concurrency``: how many events one executor runs at once, on threads or, for async workers, as tasks.
     - ``processes``: how many executors run the worker. Both are 1 by default. In the shared pool of ``process_queue
       --processes``, their product is an upper bound, and a queue that declares neither may use the whole pool.
     - ``dedicated``: the queue gets its own executor, and its own program in the files of ``postroom deploy``.
@@ -159,16 +165,16 @@ def _assignment(
     given: AssignQueue, target: Any, place: SourceLine, extensions: tuple[str, ...], companions: tuple[str, ...]
 ) -> Assignment:
     kind = _kind(target)
-    queue = _queue_for(given.queue, target, kind)
+    queue = _queue_for(given.queue, target)
     _check(queue.name, kind, given)
     rules = {} if given.retry_rules is None else given.retry_rules
     check_rules(queue.name, rules)
-    if queue.order is not None and kind == WorkerKind.BATCH:
+    if queue.order is not None and kind.is_batch:
         raise DeclarationError(
             f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
             "use a Worker, or a function"
         )
-    if queue.throttle is not None and kind == WorkerKind.BATCH:
+    if queue.throttle is not None and kind.is_batch:
         raise DeclarationError(
             f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, or a "
             "function"
@@ -216,8 +222,7 @@ def _add(assignment: Assignment) -> None:
 
 def _kind(target: Any) -> WorkerKind:
     if inspect.isclass(target) and issubclass(target, Worker | BatchWorker):
-        _check_class(target)
-        return WorkerKind.WORKER if issubclass(target, Worker) else WorkerKind.BATCH
+        return _kind_of_class(target)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise DeclarationError(f"{target.__qualname__} is a generator: called, it would run nothing; drop its yield")
     if inspect.iscoroutinefunction(target):
@@ -229,22 +234,26 @@ def _kind(target: Any) -> WorkerKind:
     )
 
 
-def _check_class(target: type) -> None:
+def _kind_of_class(target: type) -> WorkerKind:
     name = "consume" if issubclass(target, Worker) else "consume_batch"
     consume = getattr(target, name)
     if inspect.isabstract(target):
         missing = ", ".join(sorted(target.__abstractmethods__))  # type: ignore[attr-defined]
         raise DeclarationError(f"{target.__qualname__} cannot be assigned a queue: it does not define {missing}")
-    if any(
-        is_a(consume)
-        for is_a in (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-    ):
+    if inspect.isgeneratorfunction(consume) or inspect.isasyncgenfunction(consume):
         raise DeclarationError(
-            f"{target.__qualname__}.{name} is async or a generator: called, it would run nothing; "
-            "assign the queue to an async function instead"
+            f"{target.__qualname__}.{name} is a generator: called, it would run nothing; drop its yield"
         )
     if inspect.isfunction(inspect.getattr_static(target, name)):
         _check_arguments(consume, None, None)
+    if inspect.iscoroutinefunction(consume):
+        return WorkerKind.ASYNC if name == "consume" else WorkerKind.ASYNC_BATCH
+    for hook in ("start", "stop"):
+        if inspect.iscoroutinefunction(getattr(target, hook)):
+            raise DeclarationError(
+                f"{target.__qualname__}.{hook} is async, and {name} is not: make {name} async too, or {hook} plain"
+            )
+    return WorkerKind.WORKER if name == "consume" else WorkerKind.BATCH
 
 
 def _check_arguments(called: Any, *event: None) -> None:
@@ -266,10 +275,10 @@ def _check_arguments(called: Any, *event: None) -> None:
         ) from None
 
 
-def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[Any]:
+def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
     """Returns the worker's queue, and declares it if only a new name is given. Raises DeclarationError if the payload
     types of queue and worker differ."""
-    wanted = _payload_type(target, kind)
+    wanted = _payload_type(target)
     known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
     if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
         return Queue(str(queue), wanted)
@@ -285,9 +294,9 @@ def _queue_for(queue: Queue[Any] | str, target: Any, kind: WorkerKind) -> Queue[
     return known
 
 
-def _payload_type(target: Any, kind: WorkerKind) -> Any:
+def _payload_type(target: Any) -> Any:
     """Returns the payload type in the worker's annotations, or Any."""
-    if kind in (WorkerKind.FUNCTION, WorkerKind.ASYNC):
+    if not inspect.isclass(target):
         _check_arguments(target, None)
         first = next(iter(inspect.signature(target).parameters), "")
         try:
@@ -323,7 +332,7 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
     expect(name, "keep_results", options.keep_results, int | float | None, "seconds, such as 86400, or None")
     if options.keep_results is not None and not options.keep_results > 0:
         raise DeclarationError(f"queue {name!r}: keep_results is {options.keep_results} s; give more than 0, or None")
-    if kind == WorkerKind.BATCH and options.keep_results is not None:
+    if kind.is_batch and options.keep_results is not None:
         raise DeclarationError(f"queue {name!r}: a batch worker returns nothing for keep_results; use a Worker")
     if options.timeout is not None and not options.timeout > 0:
         raise DeclarationError(f"queue {name!r}: timeout is {options.timeout} s; give more than 0, or None")
@@ -337,9 +346,9 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
     if options.batch_size > 10_000 or (options.concurrency or 1) > 1000 or (options.processes or 1) > 256:
         raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
-    if kind == WorkerKind.BATCH and (options.concurrency or 1) > 1:
+    if kind.is_batch and (options.concurrency or 1) > 1:
         raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
-    if kind == WorkerKind.BATCH and options.prefetch is not None and options.prefetch < options.batch_size:
+    if kind.is_batch and options.prefetch is not None and options.prefetch < options.batch_size:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
     if options.using is not None and not options.once:
         raise DeclarationError(f"queue {name!r}: using={options.using!r} says where once=True records; give both")

@@ -1,8 +1,8 @@
 """Dead letters, and the decorator ``on_buried``."""
 
 import inspect
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
 from msgspec import Struct, structs
 
@@ -12,6 +12,8 @@ from postroom.runtime.runtime import current
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.message import Headers, Message
+
+from .generators import is_a, name_of
 
 
 class Letter(Struct, frozen=True):
@@ -65,19 +67,22 @@ def letter(message: Message, headers: Headers) -> Letter:
     )
 
 
-OnBuried = Callable[[DeadLetter], None]
+OnBuried = Callable[[DeadLetter], Awaitable[None] | None]
+
+F = TypeVar("F", bound=OnBuried)
 
 
-def on_buried(function: OnBuried) -> OnBuried:
-    """Decorates a function that is called with each event that is given up, of all queues. Declare it where the
-    workers are declared.
+def on_buried(function: F) -> F:
+    """Decorates a plain or async function that is called with each event that is given up, of all queues. Declare it
+    where the workers are declared.
 
     It runs before the dead letter is stored, in a process that runs nothing else. It may run twice for an event, so
     make it idempotent. What it raises is logged. If it takes longer than 10 seconds, the dead letter is stored, and
-    the process is killed. Raises DeclarationError for an async function.
+    the process is killed. That includes the start of the application's lifespans, which run in this process too.
+    Raises DeclarationError for a generator.
     """
-    if inspect.iscoroutinefunction(function):
-        raise DeclarationError(f"@on_buried takes a plain function, and {function.__name__} is async")
+    if is_a(inspect.isgeneratorfunction, function) or is_a(inspect.isasyncgenfunction, function):
+        raise DeclarationError(f"{name_of(function)} is a generator: called, it would run nothing; drop its yield")
     current().extensions.install(_BurialListener(function))
     return function
 
@@ -91,4 +96,10 @@ class _BurialListener(Extension):
         own = {name: value for name, value in headers.items() if not name.startswith(h.PREFIX)}
         known = structs.asdict(letter(message, headers))
         traceback = h.text(headers, h.TRACEBACK)
-        self._function(DeadLetter(**known, queue=queue, body=message.body, headers=own, traceback=traceback))
+        returned = self._function(
+            DeadLetter(**known, queue=queue, body=message.body, headers=own, traceback=traceback)
+        )
+        if inspect.isawaitable(returned):
+            from postroom.runtime.worker_loop import current_loop  # a process that only publishes does not need it
+
+            current_loop.get().call(lambda: returned)

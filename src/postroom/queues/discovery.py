@@ -2,42 +2,82 @@
 
 import importlib
 import importlib.util
+import inspect
 import pkgutil
 from types import ModuleType
+from typing import Any
 
-from postroom.errors import DeclarationError
+from postroom.errors import DeclarationError, did_you_mean
 from postroom.runtime.runtime import settings
 from postroom.settings import DJANGO
 
+_created: dict[tuple[ModuleType, str], object] = {}
+"""The applications that factories have returned. A command may load its application several times."""
 
-def load(app: str) -> ModuleType:
+
+def load(app: str, calls_factory: bool = True) -> ModuleType:
     """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist.
 
-    Raises DeclarationError if there is no such module. The application's own import errors pass through.
+    ``app`` may name an object in the module, as ``shop:app`` and ``shop:create_app()`` do. If that is an application
+    factory, it is called once, before the submodules are imported.
+
+    Raises DeclarationError if there is no such module or object. The application's own errors pass through.
     """
-    app = "postroom.django.project" if app == DJANGO else app
+    name, _, target = ("postroom.django.project" if app == DJANGO else app).partition(":")
     try:
-        spec = importlib.util.find_spec(app)
+        spec = importlib.util.find_spec(name) if name else None
     except ModuleNotFoundError as error:
-        if error.name is None or not app.startswith(error.name):
+        if error.name is None or not name.startswith(error.name):
             raise
         spec = None
     if spec is None:
-        name = app.partition(":")[0].removesuffix(".py").replace("/", ".")
-        hint = "is --app right, and the folder?" if name == app else f"did you mean {name!r}?"
-        raise DeclarationError(f"there is no module {app!r} to import; {hint}")
-    module = importlib.import_module(app)
+        meant = name.removesuffix(".py").replace("/", ".")
+        hint = "is --app right, and the folder?" if meant == name else f"did you mean {meant + app[len(name) :]!r}?"
+        raise DeclarationError(f"there is no module {name!r} to import; {hint}")
+    module = importlib.import_module(name)
+    if target and calls_factory and (module, target) not in _created:
+        _created[module, target] = _application(module, target)
     if hasattr(module, "__path__"):
-        for name in ("queues", "workers"):
-            load_submodule(app, name)
+        for submodule in ("queues", "workers"):
+            load_submodule(name, submodule)
     return module
 
 
 def load_configured() -> None:
-    """Imports the application that the settings name, if they name one."""
+    """Imports the application that the settings name, if they name one. A factory is not called, because the web
+    server or the test has called it with arguments of its own."""
     app = settings().app
     if app is not None:
-        load(app)
+        load(app, calls_factory=False)
+
+
+def _application(module: ModuleType, target: str) -> object:
+    """Returns the object that ``target`` names in the module, or what it returns if it is a factory."""
+    path, parenthesis, rest = target.partition("(")
+    found: Any = module
+    for name in path.split("."):
+        if not hasattr(found, name):
+            raise DeclarationError(f"module {module.__name__!r} has no {path!r}{did_you_mean(name, dir(found))}")
+        found = getattr(found, name)
+    if not parenthesis and (not inspect.isfunction(found) or inspect.iscoroutinefunction(found)):
+        return found
+    arguments, keywords = _arguments(target) if rest else ([], {})
+    try:
+        inspect.signature(found).bind(*arguments, **keywords)
+    except TypeError as error:
+        raise DeclarationError(f"{module.__name__}:{target} cannot be called as a factory: {error}") from None
+    return found(*arguments, **keywords)
+
+
+def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
+    import ast
+
+    try:
+        parsed: Any = ast.parse(call, mode="eval").body
+        keywords = {each.arg: ast.literal_eval(each.value) for each in parsed.keywords}
+        return [ast.literal_eval(each) for each in parsed.args], keywords
+    except (SyntaxError, ValueError, AttributeError):
+        raise DeclarationError(f"{call} is not a call with literal arguments, such as create_app('live')") from None
 
 
 def load_submodule(package: str, name: str) -> None:

@@ -10,29 +10,46 @@ Each decorator installs an extension. The first one that is installed is the out
 """
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, TypeVar
 
+from postroom.errors import DeclarationError
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.wire.event import Event
 from postroom.wire.message import Message
 
+from .generators import is_a, managers_of, name_of
+
 AroundConsume = Callable[[str, tuple[Event, ...]], Iterator[None]]
+AsyncAroundConsume = Callable[[str, tuple[Event, ...]], AsyncIterator[None]]
 AroundPublish = Callable[[str, list[Message]], Iterator[None]]
 
+F = TypeVar("F", bound=AroundConsume | AsyncAroundConsume)
 
-def around_consume(function: AroundConsume) -> AroundConsume:
+
+def around_consume(function: F) -> F:
     """Runs ``function(queue, events)`` around every consume in this process; a batch is one consume. What the worker
-    raises is raised at the ``yield``."""
-    current().extensions.install(ConsumeMiddleware(function))
+    raises is raised at the ``yield``.
+
+    An async generator runs on the event loop of the async workers, also around a worker that is not async. Raises
+    DeclarationError for an async function without ``yield``."""
+    kind = _AsyncConsumeMiddleware if is_a(inspect.isasyncgenfunction, function) else ConsumeMiddleware
+    current().extensions.install(kind(function))
     return function
 
 
 def around_publish(function: AroundPublish) -> AroundPublish:
-    """Runs ``function(queue, messages)`` around every publish in this process. It may add headers."""
+    """Runs ``function(queue, messages)`` around every publish in this process. It may add headers. Raises
+    DeclarationError if it is async."""
+    if is_a(inspect.isasyncgenfunction, function) or is_a(inspect.iscoroutinefunction, function):
+        raise DeclarationError(
+            f"around_publish takes a plain generator function, and {name_of(function)} is async: it also runs where "
+            "there is no event loop, so remove the async"
+        )
     current().extensions.install(_PublishMiddleware(function))
     return function
 
@@ -40,8 +57,8 @@ def around_publish(function: AroundPublish) -> AroundPublish:
 class ConsumeMiddleware(Extension):
     """Wraps every worker in a generator function."""
 
-    def __init__(self, function: AroundConsume) -> None:
-        self._enter = contextmanager(function)
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._enter = managers_of(function, "around_consume")
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the handler inside the generator function. If the function swallows an exception, the attempt of a
@@ -64,9 +81,34 @@ class ConsumeMiddleware(Extension):
         return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
 
 
+class _AsyncConsumeMiddleware(ConsumeMiddleware):
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Runs the handler inside the async generator. If that swallows an exception, the attempt still fails. A
+        synchronous worker stays on its thread, and sees the context variables that the generator has set."""
+        from postroom.runtime.worker_loop import OnLoop  # a process that only publishes does not need it
+
+        enter = self._enter
+
+        def surrounded(attempt: Attempt) -> Any:
+            middleware = OnLoop(partial(enter, queue, attempt.events))
+            with middleware:
+                return middleware.context.run(handler, attempt)
+
+        async def surrounded_async(attempt: Attempt) -> Any:
+            async with enter(queue, attempt.events):
+                try:
+                    return await handler(attempt)
+                except BaseException as error:
+                    caught = error
+                    raise
+            raise caught
+
+        return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
+
+
 class _PublishMiddleware(Extension):
     def __init__(self, function: AroundPublish) -> None:
-        self._enter = contextmanager(function)
+        self._enter: Callable[..., AbstractContextManager[object]] = managers_of(function, "around_publish")
 
     def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
         return self._enter(queue, messages)

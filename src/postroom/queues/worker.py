@@ -1,21 +1,24 @@
 """The base classes of workers. A plain or async function can be a worker too."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable
 from typing import Generic, TypeVar
 
 P = TypeVar("P")
 
 
 class _Worker(ABC, Generic[P]):
-    """The base of worker classes. Each executor creates one instance."""
+    """The base of worker classes. Each executor creates one instance.
 
-    def start(self) -> None:
+    If ``consume`` or ``consume_batch`` is async, ``start`` and ``stop`` may be too, and all run on the event loop."""
+
+    def start(self) -> Awaitable[None] | None:
         """Opens resources that all events use, such as a connection. Runs once, before the first event."""
-        return
+        return None
 
-    def stop(self) -> None:
+    def stop(self) -> Awaitable[None] | None:
         """Closes the worker's resources. Called when the executor stops normally, but not when it is killed."""
-        return
+        return None
 
 
 class Worker(_Worker[P]):
@@ -31,6 +34,6 @@ class BatchWorker(_Worker[P]):
     """Consumes many events at once."""
 
     @abstractmethod
-    def consume_batch(self, events: list[P]) -> None:
+    def consume_batch(self, events: list[P]) -> Awaitable[None] | None:
         """Handles a batch of events. Returning acknowledges all of them. After an exception the batch is split in
         half and run again, until the failing events are isolated. So use a transaction, or make this idempotent."""

@@ -82,6 +82,10 @@ class Extension:
     def before_fork(self) -> None:
         """Closes the connections that the application's import has opened, so that executors can be forked."""
 
+    def around_start(self) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds the start of a worker class or a lifespan, and again its stop."""
+        return nullcontext()
+
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Returns the handler that runs in the place of ``handler``. Called when the queue's worker starts. An
         extension for all queues is called again if another one is added later."""

@@ -41,9 +41,9 @@ class Extensions:
         self._loaded: dict[str, Extension] = {}
         self._counted = 0, 0  # how many modules were imported, and how many of them trigger an extension
 
-    def install(self, extension: Extension) -> None:
+    def install(self, extension: Extension, outermost: bool = False) -> None:
         """Adds an extension for all queues. For a worker that has started, it applies from the next event on."""
-        self.installed.append(extension)
+        self.installed.insert(0 if outermost else len(self.installed), extension)
 
     def version(self) -> int:
         """Returns a number that grows when an extension is installed, or triggered by the import of a module."""

@@ -9,8 +9,8 @@ from postroom.errors import DeclarationError
 
 
 class Registry:
-    """``queues`` and ``assignments`` are keyed by the queue's name. ``import_workers`` imports the modules of the
-    application that declare workers.
+    """``queues`` and ``assignments`` are keyed by the queue's name. ``lifespans`` are in the order of their
+    declaration. ``import_workers`` imports the modules of the application that declare workers.
 
     ``errors`` is None unless the process collects wrong declarations in order to report them together. Each is then
     stored with the line that made it, instead of being raised.
@@ -19,6 +19,7 @@ class Registry:
     def __init__(self, import_workers: Callable[[], None]) -> None:
         self.queues: dict[str, Any] = {}
         self.assignments: dict[str, Any] = {}
+        self.lifespans: dict[str, Any] = {}
         self.errors: list[tuple[DeclarationError, Any]] | None = None
         self._import_workers: Callable[[], None] | None = import_workers
         self._importing = False
@@ -50,4 +51,5 @@ class Registry:
         """Returns an independent registry with the same declarations."""
         other = copy.copy(self)
         other.queues, other.assignments = dict(self.queues), dict(self.assignments)
+        other.lifespans = dict(self.lifespans)
         return other

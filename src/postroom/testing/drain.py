@@ -20,13 +20,14 @@ from postroom.executor.protocol import Failed, QueueDeclaration
 from postroom.executor.runner import QueueRunner
 from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
-from postroom.queues.assign import Assignment, WorkerKind
+from postroom.queues.assign import Assignment
 from postroom.queues.queue import SIGNALS_SUFFIX, Throttle
+from postroom.runtime.worker_loop import current_loop
 
-from .application import django_is_used
 from .drained import Drained
 from .fault_mode import Faults
 from .jumping_loop import JumpingLoop
+from .loops import DjangoLoop, loop_for_drain
 
 MAX_RUNS = 10_000
 ERRORS = (FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER)
@@ -61,7 +62,8 @@ class Drain(InlineConsumer):
 
     def drain(self) -> Drained:
         """Raises what a worker or a function of ``on_buried`` raised, and PostroomError if events keep coming."""
-        with self.broker.frozen(), closing(self._loop):
+        with self.broker.frozen(), closing(self._loop), loop_for_drain() as workers_loop:
+            current_loop.set(workers_loop)
             try:
                 self._hold_timers()
                 self._loop.run_until_complete(self.open([]))
@@ -100,15 +102,10 @@ class Drain(InlineConsumer):
 
     def runner_for(self, queue: str) -> QueueRunner:
         """Returns a queue's runner. In Django an async worker runs synchronously, to use the test's transaction."""
-        assignment = registry.assignments()[queue]
-        if assignment.kind == WorkerKind.ASYNC and django_is_used():
-            from asgiref.sync import async_to_sync
-
-            assignment = structs.replace(
-                assignment, kind=WorkerKind.FUNCTION, target=async_to_sync(assignment.target)
-            )
+        loop = current_loop.get()
+        to_sync = loop.to_sync if isinstance(loop, DjangoLoop) else None
         # The caller of a request waits in real time, however far the test's clock is set forward.
-        return QueueRunner(assignment, None if self._only is None else time.time)
+        return QueueRunner(registry.assignments()[queue], None if self._only is None else time.time, to_sync)
 
     def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
         if self._runs == MAX_RUNS:

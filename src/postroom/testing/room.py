@@ -26,6 +26,7 @@ from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
 from .handed_over import HandedOver
+from .loops import awaiting
 from .transaction import TestTransaction
 
 P = TypeVar("P")
@@ -113,13 +114,17 @@ class Room:
         return worker_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
-        """``drain`` for async tests. It runs on another thread: in Django on the one that has the test's
-        transaction."""
-        if django_is_used():
-            from asgiref.sync import sync_to_async
+        """``drain`` for async tests. Async workers and lifespans run on the caller's event loop. Other workers run on
+        another thread: in Django on the one that has the test's transaction."""
+        token = awaiting.set(asyncio.get_running_loop())
+        try:
+            if django_is_used():
+                from asgiref.sync import sync_to_async
 
-            return await sync_to_async(self.drain)(raises, timeouts=timeouts)
-        return await asyncio.to_thread(self.drain, raises, timeouts=timeouts)
+                return await sync_to_async(self.drain)(raises, timeouts=timeouts)
+            return await asyncio.to_thread(self.drain, raises, timeouts=timeouts)
+        finally:
+            awaiting.reset(token)
 
     def answer(self, queue: str, identity: str) -> None:
         """Answers a request of the tested code: drains its queue now. An exception of the worker is the answer."""

@@ -1,0 +1,112 @@
+"""Chooses the event loop on which a test's async workers run."""
+
+import asyncio
+import atexit
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import Context, ContextVar
+from functools import cache, partial
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from postroom.executor.callers_loop import CallersLoop, cancel_other_tasks
+from postroom.runtime.runtime import current
+from postroom.runtime.worker_loop import WorkerLoop, current_loop
+from postroom.threads import into
+
+from .application import django_is_used
+
+T = TypeVar("T")
+
+awaiting: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("postroom_awaiting", default=None)
+"""The loop of the test that awaits ``adrain``."""
+
+_drains: list[None] = []  # an item for each drain that uses the lasting loop; several threads may send requests
+
+
+@contextmanager
+def loop_for_drain() -> Iterator[WorkerLoop]:
+    """Gives the loop of ``adrain``'s caller, or the one on which a test client is running the application's lifespan.
+    Otherwise it gives one that lasts for all tests, so that the connections in a global pool stay usable."""
+    outer = current_loop.get(None)  # a worker has sent a request
+    lasting = _lasting(os.getpid())
+    others = (each.loop for each in current().registry.lifespans.values() if not lasting.owns(each.loop))
+    running = awaiting.get() or next(filter(None, others), None)
+    if django_is_used():
+        its = DjangoLoop(running if outer is None else outer.loop)
+        try:
+            yield its
+        finally:
+            its.close()
+    elif outer is not None:
+        yield outer
+    elif running is not None:
+        yield WorkerLoop(running)
+    else:
+        _drains.append(None)
+        try:
+            yield lasting
+        finally:
+            _drains.pop()
+            if not _drains:
+                lasting.cancel_tasks()
+
+
+@cache
+def _lasting(pid: int) -> CallersLoop:
+    lasting = CallersLoop()
+    atexit.register(lambda: lasting.close() if os.getpid() == pid else None)
+    return lasting
+
+
+class DjangoLoop(WorkerLoop):
+    """Runs what async code passes to ``sync_to_async`` on the waiting thread, which has the test's transaction."""
+
+    def __init__(self, running: asyncio.AbstractEventLoop | None) -> None:
+        super().__init__(running)
+        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+
+    def to_sync(self, worker: Callable[[Any], Awaitable[Any]]) -> Callable[[Any], Any]:
+        """Returns a plain function that runs an async worker on this loop."""
+        from asgiref.sync import SyncToAsync, async_to_sync
+
+        def consume(payload: Any) -> Any:
+            # Otherwise async_to_sync would create a loop for each event.
+            SyncToAsync.threadlocal.main_event_loop = self.loop
+            SyncToAsync.threadlocal.main_event_loop_pid = os.getpid()
+            return async_to_sync(worker)(payload)
+
+        return consume
+
+    def begin(self, function: Callable[[], Awaitable[T]], context: Context | None = None) -> "Future[T]":
+        from asgiref.sync import AsyncToSync
+
+        async def run() -> T:
+            AsyncToSync.executors.current = self
+            return await function()
+
+        return super().begin(run, context)
+
+    def submit(self, function: Callable[..., T], *arguments: Any) -> "Future[T]":
+        """Queues a call for the waiting thread. ``sync_to_async`` uses this as the method of an executor."""
+        future: Future[T] = Future()
+
+        def call() -> None:
+            if future.set_running_or_notify_cancel():
+                into(future, partial(function, *arguments))
+
+        self._calls.put(call)
+        return future
+
+    def wait(self, future: "Future[Any]") -> None:
+        future.add_done_callback(lambda _: self._calls.put(lambda: None))
+        while not future.done():
+            self._calls.get()()
+
+    def close(self) -> None:
+        if self._thread is not None:
+            self.call(cancel_other_tasks)
+            super().close()
+            self.loop.close()
