@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from postroom.operate.figures import QueueFigures, queue_figures
     from postroom.operate.flows import Flow, list_flows, rewind_flow
     from postroom.queues.dead_letter import DeadLetter, on_buried
+    from postroom.queues.lifespan import lifespan
     from postroom.queues.middleware import around_consume, around_publish
 
 __all__ = [
@@ -74,6 +75,7 @@ __all__ = [
     "flow",
     "idempotency_key",
     "job",
+    "lifespan",
     "list_flows",
     "notify_flow",
     "on_buried",
@@ -102,6 +104,7 @@ _LATE = {
     "operate.figures": ("QueueFigures", "queue_figures"),
     "operate.flows": ("Flow", "list_flows", "rewind_flow"),
     "queues.dead_letter": ("DeadLetter", "on_buried"),
+    "queues.lifespan": ("lifespan",),
     "queues.middleware": ("around_consume", "around_publish"),
 }
 """The modules that are imported on first use, with their public names."""
