@@ -6,8 +6,13 @@ from typing import TYPE_CHECKING
 from postroom.errors import StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
-from postroom.publish.cancel import cancel_event
-from postroom.publish.publish import aqueue_json_publish, queue_json_publish, queue_json_publish_many
+from postroom.publish.cancel import acancel_event, cancel_event
+from postroom.publish.publish import (
+    aqueue_json_publish,
+    aqueue_json_publish_many,
+    queue_json_publish,
+    queue_json_publish_many,
+)
 from postroom.publish.request import aqueue_json_request, queue_json_request
 from postroom.queues.assign import assign_queue
 from postroom.queues.discovery import load_configured
@@ -58,9 +63,11 @@ __all__ = [
     "Tick",
     "TimeLimitReached",
     "Worker",
+    "acancel_event",
     "aevent_status",
     "anotify_flow",
     "aqueue_json_publish",
+    "aqueue_json_publish_many",
     "aqueue_json_request",
     "around_consume",
     "around_publish",

@@ -174,7 +174,7 @@ def test_an_asynchronous_session_hands_over_what_it_runs_on(database: Database, 
             await session.rollback()
             await session.run_sync(publish, [3, 4, 5])
             await session.commit()
-            with pytest.raises(PostroomError, match="takes no AsyncSession, but what it runs on: await session"):
+            with pytest.raises(PostroomError, match="AsyncSession, which is async: await aqueue_json_publish in"):
                 queue_json_publish(jobs, 0, connection=session)
         await engine.dispose()
 
@@ -249,15 +249,14 @@ SUPPORTED = "PostgreSQL (psycopg, psycopg2), MariaDB or MySQL (mysqlclient, PyMy
         (lambda: create_engine("sqlite://"), "sqlalchemy.engine.base.Engine"),
         (lambda: sessionmaker(create_engine("sqlite://")), "sqlalchemy.orm.session.sessionmaker"),
         (lambda: sqlite3.connect(":memory:").cursor(), "sqlite3.Cursor"),
-        # Its cursor's execute would only promise to write.
-        (lambda: psycopg.AsyncConnection.__new__(psycopg.AsyncConnection), "psycopg.AsyncConnection"),
     ],
 )
 def test_what_is_no_connection(jobs: Queue[Any], wrong: Callable[[], Any], named: str) -> None:
     with pytest.raises(PostroomError) as caught:
         queue_json_publish(jobs, 1, connection=wrong())
     assert str(caught.value) == (
-        f"connection= takes no {named}, but a connection of {SUPPORTED}, or SQLAlchemy's Connection or Session"
+        f"connection= takes no {named}, but a connection of {SUPPORTED}, or SQLAlchemy's Connection or Session. "
+        "The async functions also take their async forms, and asyncpg's"
     )
 
 

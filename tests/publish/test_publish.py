@@ -39,6 +39,9 @@ class Sent(list[tuple[str, Message, float]]):
             raise self.fail
         self.extend((queue, message, delay) for message in messages)
 
+    def for_thread(self, act: Any) -> Any:
+        return act
+
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:

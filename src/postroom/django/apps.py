@@ -52,6 +52,12 @@ class DjangoDatabase:
     open_transactions = staticmethod(open_transactions)
     broker_url = staticmethod(database_broker.url_of)
 
+    def prepare(self, transaction: object) -> None:
+        """Does nothing, because ``connection=`` takes no connection of Django's."""
+
+    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+        return act  # Django has no transactions in async code
+
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(act)()
 

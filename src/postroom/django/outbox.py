@@ -13,16 +13,17 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
 from postroom.brokers.base import ConnectionTarget
 from postroom.brokers.mounts import trouble
-from postroom.errors import BrokerError, NotPublished, OutboxError, PostroomError
+from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
 from postroom.outbox.dialect import Dialect
 from postroom.outbox.row_count import row_count
 from postroom.outbox.rows import Transaction, insert, insert_cancellation, place_of
-from postroom.publish.publish import publish_now, surrounded
+from postroom.publish.publish import surrounded
 from postroom.relay import background_relay
 from postroom.relay.drain import publish_rows
+from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source, set_for_now
-from postroom.runtime.runtime import broker, current, publish_timeout
+from postroom.runtime.runtime import current, publish_timeout
 from postroom.wire.message import Message
 
 from . import database_broker
@@ -64,14 +65,8 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
 
 
 def _publish_at_once(queue: str, messages: Sequence[Message], delay: float) -> None:
-    began = time.monotonic()
-    if not _all_published(queue):
-        raise NotPublished(
-            f"the event for queue {queue!r} would overtake others that wait in the outbox, and these could not "
-            f"be published within {publish_timeout():g} s; publish in a transaction, and it waits with them",
-            [message.id for message in messages],
-        )
-    publish_now(queue, messages, delay, time.monotonic() - began)
+    _put_committed(queue)
+    publish_in_order(queue, messages, delay)
 
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
@@ -91,12 +86,8 @@ def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | No
 
 
 def _cancel_at_once(queue: str, event_id: str, running: bool) -> bool | None:
-    if not _all_published(queue):
-        raise BrokerError(
-            f"{queue}: {event_id} cannot be cancelled now, because events of this queue still wait in the outbox: "
-            "try again, or cancel it in a transaction"
-        )
-    return broker().cancel(queue, event_id, running)
+    _put_committed(queue)
+    return cancel_in_order(queue, event_id, running)
 
 
 def _alias_in_transaction(using: str | None) -> str | None:
@@ -242,14 +233,13 @@ class _Written(threading.local):
 _written = _Written()
 
 
-def _all_published(queue: str) -> bool:
-    """Waits until the queue's committed events have left the outbox. Returns False after the publish timeout."""
+def _put_committed(queue: str) -> None:
+    """Makes sure that the background relay knows of what this thread has committed for the queue."""
     # Our callback of a commit may not have run: another one may publish before it, or fail, so that it never runs.
     for place in [each for each in _written.places if each[1] == queue]:
         if current().test_relay is None and not _in_transaction(connections[place[0]]):
             _written.places.discard(place)
             background_relay.of_process.put(*place)
-    return background_relay.of_process.settle(queue, publish_timeout())
 
 
 def _committed(alias: str, queue: str) -> None:

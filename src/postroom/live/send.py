@@ -6,7 +6,7 @@ from functools import cache
 from typing import Any, Final
 
 from postroom.errors import PostroomError, WrongPayload
-from postroom.publish.publish import refuse_on_a_loop, send
+from postroom.publish.publish import asend, refuse_async, refuse_on_a_loop, send
 from postroom.wire.codec import Codec
 from postroom.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 
@@ -42,21 +42,24 @@ def send_event(
 
     Inside a transaction it is sent when that has committed, as with ``queue_json_publish``, which explains
     ``outbox``, ``using`` and ``connection``, and what is raised."""
-    if connection is None:
-        refuse_on_a_loop("send_event", "asend_event")
+    refuse_async("send_event", "asend_event", connection)
     message = message_of(event, to, key, event_id)
     send(EVENTS, [message], 0, outbox, using, connection)
     return message.id
 
 
 async def asend_event(
-    event: Any, *, to: str | Iterable[str], key: str | None = None, event_id: str | None = None
+    event: Any,
+    *,
+    to: str | Iterable[str],
+    key: str | None = None,
+    event_id: str | None = None,
+    outbox: bool = True,
+    connection: Any = None,
 ) -> str:
-    """``send_event`` for async code, which has no transactions in Django: it is sent at once."""
-    import asyncio
-
+    """Sends an event like ``send_event``, with the connections of ``aqueue_json_publish``."""
     message = message_of(event, to, key, event_id)
-    await asyncio.to_thread(send, EVENTS, [message], 0, True, None, None)
+    await asend(EVENTS, [message], 0, outbox, connection)
     return message.id
 
 

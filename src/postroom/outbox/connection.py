@@ -1,67 +1,97 @@
-"""Implements ``connection=``: writes to the outbox in the transaction of the caller's connection."""
+"""Implements ``connection=``: joins the transaction of the caller's connection, whether it is blocking or async."""
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
-from postroom.brokers.base import ConnectionTarget, Transactions
+from postroom.brokers.base import ConnectionTarget
 from postroom.errors import OutboxError, PostroomError
-from postroom.wire.message import Message
+from postroom.runtime.runtime import current
 
-from .dialect import SUPPORTED, Dialect, dialect_of
+from .after_commit import wake_after_commit
+from .dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from .row_count import row_count
-from .rows import Transaction, insert, insert_cancellation, place_of
+from .rows import Transaction, place_of
 
-IDLE = 0
-"""The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
+T = TypeVar("T")
 
-_OF_SQLALCHEMY = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
+_AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
 
-def write(
-    connection: Any,
-    queue: str,
-    messages: Sequence[Message],
-    delay: float,
-    broker: Callable[[], Transactions | None] = lambda: None,
-) -> None:
-    """Writes the messages so that they are published when the caller commits.
+def join(connection: Any, write: Callable[[Transaction], T], bind: Any = None) -> T:
+    """Calls ``write`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session. ``bind``
+    chooses among the engines of a session. ``connection`` may also be the transaction that ``ajoin`` has passed on.
 
-    ``connection`` is a DB-API connection, or SQLAlchemy's Connection or Session. ``broker`` is described in
-    ``Transaction``. Raises PostroomError for any other object, and OutboxError if the database has no outbox. Other
-    errors of the driver pass through.
+    Raises PostroomError for any other object, and OutboxError if the database has no outbox. Other errors of the
+    driver pass through.
     """
+    if isinstance(connection, Transaction):
+        return write(connection)
+    transaction = _of_sqlalchemy(connection, bind)
+    if transaction is not None and transaction.is_async:
+        # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
+        result: T = sys.modules["sqlalchemy.util"].await_only(_lend(transaction, _in_greenlet(transaction), write))
+        return result
+    transaction = transaction or _of_driver(connection)
+    with _writing(transaction):
+        return _prepared(write, transaction)
 
-    with _joined(connection, broker) as transaction:
-        insert(transaction, queue, messages, delay)
-        for wake in transaction.wakes:
-            _wake_after(connection, wake)
+
+async def ajoin(connection: Any, write: Callable[[Transaction], T]) -> T:
+    """Calls ``write`` like ``join``, but on another thread, and also takes async connections. The statements run in
+    the calling task."""
+    if _is_of(connection, "asyncpg", "Connection"):
+        return await _lend(_of_async_driver(connection), partial(_on_asyncpg, connection), write)
+    if _is_of(connection, "psycopg", "AsyncConnection"):
+        return await _lend(_of_async_driver(connection), partial(_on_psycopg, connection), write)
+    if _is_of(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
+        connection = connection()
+    if _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
+        result: T = await connection.run_sync(join, write)
+        return result
+    transaction = _of_sqlalchemy(connection) or _of_driver(connection)
+    execute = transaction.execute
+
+    async def on_this_thread(statement: str, values: Sequence[Any]) -> int:
+        return execute(statement, values)  # like the caller's own statements, because some drivers insist
+
+    return await _lend(transaction, on_this_thread, write)
 
 
-def write_cancellation(
-    connection: Any, queue: str, event_id: str, running: bool, broker: Callable[[], Transactions | None]
-) -> None:
-    """Writes the cancellation of an event, which takes effect at the commit. Raises the errors of ``write``."""
-    with _joined(connection, broker) as transaction:
-        insert_cancellation(transaction, queue, event_id, running)
+def is_async(connection: Any) -> bool:
+    """Returns whether only ``ajoin`` takes this connection."""
+    return (
+        _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "async_scoped_session", "AsyncConnection")
+        or _is_of(connection, "asyncpg", "Connection")
+        or _is_of(connection, "psycopg", "AsyncConnection")
+    )
+
+
+async def _lend(transaction: Transaction, execute: _AsyncExecute, write: Callable[[Transaction], T]) -> T:
+    from .lending import lend  # it imports asyncio
+
+    def on_thread(blocking: Callable[[str, Sequence[Any]], int]) -> T:
+        transaction.execute = blocking
+        return _prepared(write, transaction)
+
+    with _writing(transaction):
+        return await lend(execute, on_thread)
+
+
+def _prepared(write: Callable[[Transaction], T], transaction: Transaction) -> T:
+    transaction.broker = current().transactions
+    if (database := current().database) is not None:
+        database.prepare(transaction)
+    return write(transaction)
 
 
 @contextmanager
-def _joined(connection: Any, broker: Callable[[], Transactions | None]) -> Iterator[Transaction]:
-    module = type(connection).__module__
-    if module.startswith("django."):
-        raise PostroomError("connection= is for programs without Django; there, using= names the database")
-    if module.startswith("sqlalchemy.ext.asyncio."):
-        raise PostroomError(
-            f"connection= takes no {type(connection).__name__}, but what it runs on: "
-            "await session.run_sync(lambda session: queue_json_publish(…, connection=session))"
-        )
-    transaction = _of_sqlalchemy(connection) or _of_driver(connection)
-    transaction.broker = broker
+def _writing(transaction: Transaction) -> Iterator[None]:
     try:
-        yield transaction
+        yield
     except Exception as error:
         cause = getattr(error, "orig", error)  # SQLAlchemy's has the driver's
         if transaction.dialect.is_missing_table(cause):
@@ -70,14 +100,26 @@ def _joined(connection: Any, broker: Callable[[], Transactions | None]) -> Itera
                 "make its tables with `postroom relay --create-tables`"
             ) from error
         raise
+    wake_after_commit(transaction)
+
+
+def _is_of(connection: Any, module: str, *classes: str) -> bool:
+    # If the application has not imported a library, this is not one of its objects.
+    its = sys.modules.get(module)
+    return its is not None and isinstance(connection, tuple(getattr(its, name) for name in classes))
+
+
+# Drivers
 
 
 def _of_driver(connection: Any) -> Transaction:
+    kind = type(connection)
+    if kind.__module__.startswith("django."):
+        raise PostroomError("connection= is for programs without Django; there, using= names the database")
     if not callable(getattr(connection, "commit", None)) or inspect.iscoroutinefunction(connection.commit):
-        kind = type(connection)
         raise PostroomError(
             f"connection= takes no {kind.__module__}.{kind.__qualname__}, but a connection of {SUPPORTED}, or "
-            "SQLAlchemy's Connection or Session"
+            "SQLAlchemy's Connection or Session. The async functions also take their async forms, and asyncpg's"
         )
     # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
     drivers = getattr(connection, "dbapi_connection", connection)
@@ -90,59 +132,71 @@ def _of_driver(connection: Any) -> Transaction:
         finally:
             cursor.close()
 
-    return Transaction(place_of(drivers), dialect_of(drivers), execute)
+    return Transaction(place_of(drivers), dialect_of(drivers), execute, connection=connection)
 
 
-def _of_sqlalchemy(connection: Any) -> Transaction | None:
-    # If no module has imported SQLAlchemy, this is not one of its objects.
-    sqlalchemy, orm = sys.modules.get("sqlalchemy"), sys.modules.get("sqlalchemy.orm")
-    if sqlalchemy is None:
+def _of_async_driver(connection: Any) -> Transaction:
+    """Returns a transaction whose ``execute`` is a placeholder, which ``_lend`` replaces."""
+    return Transaction(
+        place_of(connection), Dialect("postgresql"), lambda *_: -1, connection=connection, is_async=True
+    )
+
+
+async def _on_asyncpg(connection: Any, statement: str, values: Sequence[Any]) -> int:
+    numbered = statement % tuple(f"${number + 1}" for number in range(len(values)))
+    count = (await connection.execute(numbered, *values)).rpartition(" ")[2]  # the status is like "INSERT 0 3"
+    return int(count) if count.isdigit() else -1
+
+
+async def _on_psycopg(connection: Any, statement: str, values: Sequence[Any]) -> int:
+    async with connection.cursor() as cursor:
+        await cursor.execute(statement, values)
+        if cursor.rowcount < 0 and connection.pgconn.pipeline_status:
+            try:
+                await cursor.fetchone()  # see ``row_count``
+            except Exception:
+                if cursor.rowcount < 0:
+                    raise
+        return int(cursor.rowcount)
+
+
+# SQLAlchemy
+
+
+def _of_sqlalchemy(given: Any, bind: Any = None) -> Transaction | None:
+    if _is_of(given, "sqlalchemy.orm", "scoped_session"):
+        given = given()
+    if _is_of(given, "sqlalchemy.orm", "Session"):
+        connection = given.connection(None if bind is None else {"bind": bind})
+    elif _is_of(given, "sqlalchemy", "Connection"):
+        connection = given
+    else:
         return None
-    if orm is not None and isinstance(connection, orm.Session | orm.scoped_session):
-        connection = connection.connection()
-    if not isinstance(connection, sqlalchemy.Connection):
-        return None
-    vendor = _OF_SQLALCHEMY.get(connection.dialect.name)
+    vendor = SQLALCHEMY_VENDORS.get(connection.dialect.name)
     if vendor is None:
         raise PostroomError(f"no outbox is known for {connection.dialect.name}: {SUPPORTED}")
+
+    def execute(statement: str, values: Sequence[Any]) -> int:
+        # This goes through SQLAlchemy, so that it knows of the transaction that begins here, and commits it. Its
+        # named parameters work with every driver.
+        named = {f"value{number}": value for number, value in enumerate(values)}
+        text = sys.modules["sqlalchemy"].text(statement % tuple(f":{name}" for name in named))
+        return int(connection.execute(text, named).rowcount)
 
     drivers = connection.connection.driver_connection
     if getattr(getattr(drivers, "pgconn", None), "pipeline_status", 0) and not connection.dialect.is_async:
         # SQLAlchemy closes its cursor before a pipeline has delivered the result.
         if not connection.in_transaction():
             connection.begin()
-        return _of_driver(connection.connection)
-
-    def execute(statement: str, values: Sequence[Any]) -> int:
-        # This goes through SQLAlchemy, so that it knows of the transaction that begins here, and commits it. Its
-        # named parameters work with every driver.
-        named = {f"value{number}": value for number, value in enumerate(values)}
-        return int(
-            connection.execute(sqlalchemy.text(statement % tuple(f":{name}" for name in named)), named).rowcount
-        )
-
-    place = place_of(drivers)
-    if not place.database:
-        place = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
-    return Transaction(place, Dialect(vendor), execute)
+        transaction = _of_driver(connection.connection)
+    else:
+        place = place_of(drivers)
+        if not place.database:
+            place = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
+        transaction = Transaction(place, Dialect(vendor), execute, is_async=connection.dialect.is_async)
+    transaction.connection, transaction.core = given, connection
+    return transaction
 
 
-def _wake_after(connection: Any, wake: Callable[[], None]) -> None:
-    """Calls ``wake`` when the transaction ends. Only a SQLAlchemy session, or psycopg in autocommit, allows this."""
-    orm = sys.modules.get("sqlalchemy.orm")
-    if orm is not None and isinstance(connection, orm.Session | orm.scoped_session):
-        session = connection() if isinstance(connection, orm.scoped_session) else connection
-        wakes = session.info.get(__name__)
-        if wakes is None:
-            wakes = session.info[__name__] = []
-            sys.modules["sqlalchemy"].event.listen(session, "after_transaction_end", _ended)
-        wakes.append(wake)
-    elif getattr(getattr(connection, "info", None), "transaction_status", None) == IDLE:  # in autocommit
-        wake()
-
-
-def _ended(session: Any, transaction: Any) -> None:
-    if transaction.parent is None:
-        wakes = session.info[__name__]
-        while wakes:
-            wakes.pop()()
+def _in_greenlet(transaction: Transaction) -> _AsyncExecute:
+    return partial(sys.modules["sqlalchemy.util"].greenlet_spawn, transaction.execute)

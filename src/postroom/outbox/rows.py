@@ -53,10 +53,33 @@ class Transaction(Struct):
     broker: Callable[[], Transactions | None] = lambda: None
     wakes: list[Callable[[], None]] = []
     """Functions that wake consumers. They are called after the commit, if the commit can be observed."""
+    before_outbox: Callable[[str], None] = lambda queue: None
+    """Called before rows for this queue are inserted into the outbox."""
+    written: list[str] = []
+    """What has been written, as ``described`` puts it."""
+    connection: Any = None
+    """With ``connection=``: the driver's connection, or SQLAlchemy's blocking Session or Connection."""
+    core: Any = None
+    """SQLAlchemy's Connection, if the transaction has one."""
+    is_async: bool = False
+
+
+def described(queue: str, messages: Sequence[Message]) -> str:
+    """Names these events for a log line."""
+    more = f" (with {len(messages) - 1} more)" if len(messages) > 1 else ""
+    return f"the event {messages[0].id}{more} for queue {queue!r}" if messages else f"no event for queue {queue!r}"
+
+
+def described_cancellation(queue: str, event_id: str) -> str:
+    return f"the cancellation of the event {event_id} of queue {queue!r}"
 
 
 def place_of(connection: Any) -> ConnectionTarget:
-    """Returns the server, database and user of a psycopg or psycopg2 connection. Empty for other drivers."""
+    """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
+    address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+    if address and login is not None:  # asyncpg has no public attributes for them
+        host, port = address if isinstance(address, tuple) else (address, 0)
+        return ConnectionTarget(host, port, login.database, login.user)
     info: Any = getattr(connection, "info", None)
     if not hasattr(info, "dbname"):
         return ConnectionTarget()
@@ -68,6 +91,8 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
     how many went to the broker. Errors of ``execute`` pass through."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
     published = 0
+    if messages:
+        transaction.written.append(described(queue, messages))
     for part in _parts(messages):
         if broker is not None:
             wake = broker.insert(transaction.place, transaction.execute, queue, part, delay)
@@ -80,7 +105,7 @@ def insert(transaction: Transaction, queue: str, messages: Sequence[Message], de
         for message in part:
             due = message.published + delay if delay else 0.0
             values += (queue, message.published, _encode(Meta(message.id, message.headers, due)), message.body)
-        _insert_rows(transaction, values)
+        _insert_rows(transaction, queue, values)
     return published
 
 
@@ -88,13 +113,16 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
     """Cancels an event at the commit, directly in the broker's tables if possible. Otherwise it appends a row to the
     outbox, which is relayed after the event's own row. Returns whether the outbox was used."""
     broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
+    transaction.written.append(described_cancellation(queue, event_id))
     if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
         return False
-    _insert_rows(transaction, (queue, time.time(), _encode(Meta(event_id, cancel=True, running=running)), b""))
+    meta = _encode(Meta(event_id, cancel=True, running=running))
+    _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
     return True
 
 
-def _insert_rows(transaction: Transaction, values: Sequence[Any]) -> None:
+def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:
+    transaction.before_outbox(queue)
     marks = ", ".join([transaction.dialect.mark] * 4)
     rows = ", ".join([f"({marks})"] * (len(values) // 4))
     transaction.execute(f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES {rows}", values)  # noqa: S608

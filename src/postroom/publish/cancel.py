@@ -11,7 +11,7 @@ from postroom.runtime.runtime import broker, current
 from postroom.wire import headers
 from postroom.wire.message import may_be_id
 
-from .publish import headers_of, message_of, refuse_on_a_loop, send
+from .publish import asend, headers_of, in_thread, message_of, refuse_async
 
 
 def cancel_event(
@@ -22,8 +22,8 @@ def cancel_event(
 
     Returns True if the event is cancelled, and False if it has run, keeps running, or does not exist. Returns None if
     the outcome is unknown, in which case the event will not run if it is still waiting. This happens on RabbitMQ for
-    an event that waits in its queue, and in a transaction, where the cancellation takes effect at the commit. Outside
-    Django, pass the transaction's ``connection``, as for ``queue_json_publish``.
+    an event that waits in its queue, and in a transaction, where the cancellation takes effect at the commit. The
+    transaction and ``connection`` are those of ``queue_json_publish``.
 
     If the queue's worker is declared ``once=True`` and ``running`` is not set, this always returns True or False: it
     records the event's id as done, in the open transaction if there is one. If the event is running, this waits for
@@ -32,8 +32,7 @@ def cancel_event(
     Raises BrokerError if the broker is unavailable, OutboxError if the database has no outbox, and PostroomError if
     the database is locked for too long.
     """
-    if connection is None:
-        refuse_on_a_loop("cancel_event", "asyncio.to_thread(cancel_event, …)")
+    refuse_async("cancel_event", "acancel_event", connection)
     declared = registry.queue(queue)
     if not may_be_id(declared.name, event_id):
         return False
@@ -46,12 +45,20 @@ def cancel_event(
     return cancel()
 
 
+async def acancel_event(
+    queue: Queue[Any] | str, event_id: str, *, running: bool = False, connection: Any = None
+) -> bool | None:
+    """Cancels like ``cancel_event``, with the connections of ``aqueue_json_publish``."""
+    return await in_thread(lambda its: cancel_event(queue, event_id, running=running, connection=its), connection)
+
+
 def _cancel(request: CancelRequest) -> bool | None:
     queue, event_id, running = request.queue, request.event_id, request.running
     if request.connection is not None:
-        from postroom.outbox.connection import write_cancellation  # only programs with an outbox need this
+        from postroom.outbox.connection import join  # only programs with an outbox need this
+        from postroom.outbox.rows import insert_cancellation
 
-        write_cancellation(request.connection, queue, event_id, running, current().transactions)
+        join(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
         return None
     return (current().database or broker()).cancel(queue, event_id, running)
 
@@ -59,8 +66,6 @@ def _cancel(request: CancelRequest) -> bool | None:
 async def apublish_cancellation(queue: Queue[Any] | str, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
     requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
-    import asyncio
-
     declared = registry.queue(queue)
     message = message_of(declared, payload, event_id, {**headers_of(declared, None), headers.CANCELS: True})
-    await asyncio.to_thread(send, declared.name, [message], 0, True, None, None)
+    await asend(declared.name, [message], 0, True, None)

@@ -19,6 +19,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
 
 P = TypeVar("P")
+T = TypeVar("T")
 
 MAX_DELAY = 365 * 86400.0
 
@@ -56,9 +57,9 @@ def queue_json_publish(
     - ``using``: in Django, the database whose transaction to join if several are open. The default is the one named
       "default", or else the first.
     - ``connection``: outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose transaction
-      to join. ``postroom relay`` publishes the event after the commit.
+      to join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
 
-    Inside Django's ``transaction.atomic()``, or with ``connection``, the event is written to the outbox table as part
+    Inside Django's ``transaction.atomic()``, or with a connection, the event is written to the outbox table as part
     of the transaction. It is published after the commit, and never if the transaction or its savepoint is rolled
     back. If the broker is the same PostgreSQL database, the transaction writes it directly into its queue.
 
@@ -66,8 +67,7 @@ def queue_json_publish(
     if the event is certainly not in the queue, and PublishUnknown if it may be. Raises OutboxError if the database
     has no outbox, and PostroomError if it would block a running event loop, unless ``connection`` is given.
     """
-    if connection is None:  # a connection of the caller's own may block the loop
-        refuse_on_a_loop("queue_json_publish", "aqueue_json_publish")
+    refuse_async("queue_json_publish", "aqueue_json_publish", connection)
     declared = registry.queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
     message = message_of(declared, payload, event_id, its_headers)
@@ -87,15 +87,18 @@ async def aqueue_json_publish(
     hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
     headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    connection: Any = None,
 ) -> str:
-    """Publishes like ``queue_json_publish``, but waits for the broker in a thread. Django has no transactions in
-    async code, so the event is published at once."""
+    """Publishes like ``queue_json_publish``, without blocking the event loop.
+
+    ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a connection of
+    asyncpg or of async psycopg. Django has no transactions in async code, so there the event is published at once.
+    """
     declared = registry.queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
     message = message_of(declared, payload, event_id, its_headers)
-    import asyncio
-
-    await asyncio.to_thread(send, declared.name, [message], seconds_of(declared, delay, at), True, None, None)
+    await asend(declared.name, [message], seconds_of(declared, delay, at), outbox, connection)
     return message.id
 
 
@@ -120,20 +123,35 @@ def queue_json_publish_many(
     ``publish_timeout`` applies to each window. After a window has failed, no further one is sent, and the error's
     ``unpublished`` has the ids of the events that are not, or may not be, in the queue.
     """
-    if connection is None:
-        refuse_on_a_loop("queue_json_publish_many", "asyncio.to_thread(queue_json_publish_many, …)")
+    refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
     declared = registry.queue(queue)
     common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
     seconds = seconds_of(declared, delay, at)
-    if not isinstance(payloads, Iterable):
-        raise PostroomError(f"payloads {payloads!r:.80} for queue {declared.name!r}: give a list of them")
-    bodies = [body_of(declared, payload) for payload in payloads]
-    now = time.time()
-    messages = [
-        Message(event_id, body, with_key(declared, body, common.copy()), now)
-        for event_id, body in zip(new_ids(len(bodies)), bodies, strict=True)
-    ]
+    messages = _messages_of(declared, payloads, common)
     send(declared.name, messages, seconds, outbox, using, connection)
+    return [message.id for message in messages]
+
+
+async def aqueue_json_publish_many(
+    queue: Queue[P] | str,
+    payloads: Iterable[P],
+    *,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    connection: Any = None,
+) -> list[str]:
+    """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
+    declared = registry.queue(queue)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    seconds = seconds_of(declared, delay, at)
+    messages = _messages_of(declared, payloads, common)
+    await asend(declared.name, messages, seconds, outbox, connection)
     return [message.id for message in messages]
 
 
@@ -148,6 +166,17 @@ def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: H
     else:
         check_id(queue.name, event_id)
     return Message(event_id, body, with_key(queue, body, headers), time.time())
+
+
+def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) -> list[Message]:
+    if not isinstance(payloads, Iterable):
+        raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
+    bodies = [body_of(queue, payload) for payload in payloads]
+    now = time.time()
+    return [
+        Message(event_id, body, with_key(queue, body, common.copy()), now)
+        for event_id, body in zip(new_ids(len(bodies)), bodies, strict=True)
+    ]
 
 
 def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
@@ -271,7 +300,39 @@ def refuse_on_a_loop(name: str, twin: str) -> None:
         raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
 
 
+def refuse_async(name: str, twin: str, connection: Any) -> None:
+    """Raises PostroomError if the caller should await ``twin``: the connection is async, or there is none and an
+    event loop runs. A blocking connection of the caller's own may block the loop."""
+    if connection is None:
+        refuse_on_a_loop(name, twin)
+        return
+    from postroom.outbox.connection import is_async  # only programs with an outbox need this
+
+    if is_async(connection):
+        raise PostroomError(
+            f"{name} cannot use this {type(connection).__name__}, which is async: await {twin} instead"
+        )
+
+
 # Sending
+
+
+async def asend(queue: str, messages: Sequence[Message], delay: float, outbox: bool, connection: Any) -> None:
+    """Calls ``send`` from async code."""
+    await in_thread(partial(send, queue, messages, delay, outbox, None), connection, outbox)
+
+
+async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
+    """Calls a blocking function on another thread, as part of the calling task's transaction. The function receives
+    what it must pass on as ``connection``."""
+    if connection is not None:
+        from postroom.outbox.connection import ajoin
+
+        return await ajoin(connection, act)
+    import asyncio
+
+    call, database = partial(act, None), current().database
+    return await asyncio.to_thread(database.for_thread(call) if outbox and database is not None else call)
 
 
 def send(
@@ -290,11 +351,10 @@ def send(
     if connection is not None:
         if using is not None or not outbox:
             raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
-        from postroom.outbox import connection as connections  # only programs with an outbox need this
+        from postroom.outbox.connection import join
+        from postroom.outbox.rows import insert
 
-        surrounded(
-            queue, messages, lambda: connections.write(connection, queue, messages, delay, current().transactions)
-        )
+        surrounded(queue, messages, lambda: join(connection, lambda its: insert(its, queue, messages, delay)))
         if (test_relay := current().test_relay) is not None:
             test_relay(queue, messages)
     elif outbox and (database := current().configuration.database) is not None:
@@ -329,7 +389,7 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
     target.publish(queue, messages, delay, seconds)
 
 
-def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
+def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], object]) -> None:
     """Calls ``send`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has added a
     header that no broker would carry."""
     extensions = current().extensions.select(Extension.around_publish)

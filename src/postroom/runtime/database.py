@@ -47,6 +47,12 @@ class ApplicationDatabase(Protocol):
     def in_transaction(self) -> bool:
         """Returns whether a publish or a cancellation on this thread would wait for a commit."""
 
+    def prepare(self, transaction: Any) -> None:
+        """Receives the ``outbox.rows.Transaction`` of a ``connection=`` before anything is written to it."""
+
+    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+        """Returns a function that calls ``act`` on any thread as part of the calling task's transaction."""
+
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async worker, on a thread where it may use the databases."""
 

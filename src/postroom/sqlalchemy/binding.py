@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import URL, Connection, Engine, create_engine
@@ -52,12 +53,6 @@ class Binding:
         return self._sync if _is_flask(self._sync) else None
 
     @property
-    def scoped_sessions(self) -> list[Any]:
-        """The bound ``scoped_session`` and ``async_scoped_session``."""
-        sources = (self._sync if self.flask_db is None else self.flask_db.session, self._async)
-        return [each for each in sources if hasattr(each, "session_factory")]
-
-    @property
     def engine(self) -> Engine | None:
         """The application's blocking engine, or None if it has bound only an async one."""
         if self._sync is None:
@@ -94,6 +89,11 @@ class Binding:
         url = self.url
         return self._derived.get(url) or self._derived.setdefault(url, _derive(url))
 
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether the database is one of SQLite in memory, which other connections do not see."""
+        return _in_memory(self.url)
+
     def new_session(self, **options: Any) -> Session:
         """Returns a new blocking session, from the application's factory if it has bound one."""
         source = self._sync if self.flask_db is None else self.flask_db.session
@@ -112,6 +112,17 @@ class Binding:
             return AsyncSession(**{"bind": self._async, "expire_on_commit": False, **options})
         factory: Callable[..., AsyncSession] = getattr(self._async, "session_factory", self._async)
         return factory(**options)
+
+    def sessions_in_scope(self, create: bool) -> list[Session]:
+        """Returns the sessions that the bound scoped sessions have here. With ``create``, missing ones are made."""
+        found = []
+        for source in (self._sync if self.flask_db is None else self.flask_db.session, self._async):
+            if hasattr(source, "registry"):
+                # The function that tells the scope raises outside an application context, or outside a task.
+                with suppress(RuntimeError, LookupError):
+                    if create or source.registry.has():
+                        found.append(getattr(session := source(), "sync_session", session))
+        return found
 
     def owns(self, connection: Engine | Connection) -> bool:
         """Returns whether an engine or a connection belongs to the bound database."""
@@ -175,12 +186,16 @@ def _bind_of(source: Any) -> Any:
     return its
 
 
+def _in_memory(url: URL) -> bool:
+    return url.get_backend_name() == "sqlite" and url.database in (None, "", ":memory:")
+
+
 def _derive(url: URL) -> Engine:
     backend = url.get_backend_name()
     advice = "pass a blocking engine for the same database too, as in bind(async_engine, engine)"
     if backend not in _BLOCKING_DRIVERS:
         raise SettingsError(f"Postroom's own threads know no blocking driver for {backend}: {advice}")
-    if backend == "sqlite" and url.database in (None, "", ":memory:"):
+    if _in_memory(url):
         raise SettingsError(f"Postroom's own threads cannot reach an async SQLite database in memory: {advice}")
     try:
         return create_engine(url, pool_pre_ping=True)

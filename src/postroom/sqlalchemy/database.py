@@ -1,36 +1,75 @@
 """``bind``, which makes a database of SQLAlchemy the application's database."""
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, TypeVar
+
+from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
 from postroom.brokers.base import ResultsTable
 from postroom.errors import DeclarationError, PostroomError, SettingsError
-from postroom.outbox import connection as connections
 from postroom.outbox.database import Database
-from postroom.publish.publish import publish_now, surrounded
-from postroom.relay.sources import Source, opened_with
+from postroom.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
+from postroom.publish.publish import deliver, surrounded
+from postroom.relay.in_order import cancel_in_order, publish_in_order
+from postroom.relay.sources import Source
 from postroom.runtime.database import Inbox
-from postroom.runtime.runtime import broker, current
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
+from . import held, scopes, sessions
 from .binding import Binding
-from .sessions import joined_session
+from .outbox import Outbox
+from .tracking import track_sessions
 
 T = TypeVar("T")
 
-NAME: Final = "default"
-"""The name of the bound database's outbox in logs, checks and metrics."""
-
 
 def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
-    """Makes this the application's database. Raises SettingsError."""
+    """Makes this the application's database. From then on a publish without ``connection=`` joins the session that
+    its request, task or worker has open, and ``configure(broker="database")`` means this database.
+
+    - ``source``: an engine, a sessionmaker or a scoped session, blocking or async, or Flask-SQLAlchemy's ``db``. All
+      sessions of its engine count, also those that no factory has made.
+    - ``other``: for an application that has both, the blocking counterpart of an async source. Without one,
+      Postroom's own threads connect with the async engine's URL, but without its ``connect_args``.
+    - ``app``: the application of FastAPI or Starlette, which is required if a blocking dependency opens sessions. A
+      Flask application is needed only if ``db`` serves several.
+
+    It connects to nothing, and a later call replaces the earlier one. Raises SettingsError.
+    """
+    runtime = current()
+    if runtime.database is not None and not isinstance(runtime.database, SQLAlchemyDatabase):
+        raise SettingsError("bind() is for programs without Django: here, pass the session as connection=")
     binding = Binding([source] if other is None else [source, other], app)
-    current().configuration.use_database(SQLAlchemyDatabase(binding))
+    scopes.follow_requests(app)
+    track_sessions()
+    if not any(isinstance(each, _Sessions) for each in runtime.extensions.installed):
+        runtime.extensions.install(_Sessions())
+    runtime.configuration.use_database(SQLAlchemyDatabase(binding))
     if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
         ignore_tables()
+
+
+class _Sessions(Extension):
+    def before_fork(self) -> None:
+        _dispose(close=True)
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        return scopes.around_worker(handler)
+
+
+def _dispose(close: bool) -> None:
+    if isinstance(database := current().database, SQLAlchemyDatabase):
+        database.binding.dispose(close)
+
+
+os.register_at_fork(after_in_child=partial(_dispose, close=False))
 
 
 class SQLAlchemyDatabase:
@@ -38,39 +77,58 @@ class SQLAlchemyDatabase:
 
     def __init__(self, binding: Binding) -> None:
         self.binding = binding
+        self._outbox = Outbox(binding)
 
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if using is not None:
             raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
-        session = joined_session(self.binding)
-        if session is None:
-            publish_now(queue, messages, delay)
-        else:
-            surrounded(
-                queue, messages, lambda: connections.write(session, queue, messages, delay, current().transactions)
+        uses = self._candidates()
+        if not uses:
+            publish_in_order(queue, messages, delay)
+        elif messages:
+            write = partial(insert, queue=queue, messages=messages, delay=delay)
+            event = held.Held(
+                described(queue, messages), write, partial(deliver, queue, messages, delay), self.binding
             )
+            surrounded(queue, messages, partial(held.hold, uses, event))
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        session = joined_session(self.binding)
-        if session is None:
-            return broker().cancel(queue, event_id, running)
-        connections.write_cancellation(session, queue, event_id, running, current().transactions)
+        at_once, uses = partial(cancel_in_order, queue, event_id, running), self._candidates()
+        if not uses:
+            return at_once()
+        write = partial(insert_cancellation, queue=queue, event_id=event_id, running=running)
+        held.hold(uses, held.Held(described_cancellation(queue, event_id), write, at_once, self.binding))
         return None
 
     def in_transaction(self) -> bool:
-        return joined_session(self.binding) is not None
+        return bool(sessions.candidates(self.binding))
+
+    def prepare(self, transaction: Transaction) -> None:
+        self._outbox.serve(transaction)
+        session = transaction.connection
+        if isinstance(session, Session) and (use := sessions.known_use(session)) is not None:
+            held.write_into(transaction, use)
+
+    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+        return partial(_among, tuple(self._candidates()), act)
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(act)
+
+    def _candidates(self) -> list[sessions.Use]:
+        uses = sessions.candidates(self.binding)
+        if not uses:
+            sessions.warn_of_parents_transaction(self.binding)
+        return uses
 
     def open_transactions(self) -> int:
         return 0
 
     def outboxes(self) -> list[Source]:
-        return [Source(NAME, lambda: self.open_outbox(NAME))]
+        return self._outbox.sources()
 
     def open_outbox(self, name: str) -> Database:
-        return opened_with(name, lambda: self.binding.blocking_engine.raw_connection())
+        return self._outbox.open()
 
     def broker_url(self, using: str) -> tuple[str, bool]:
         if using:
@@ -88,3 +146,8 @@ class SQLAlchemyDatabase:
 
     def results(self, using: str | None) -> ResultsTable:
         raise DeclarationError("results cannot be kept with SQLAlchemy yet")
+
+
+def _among(uses: tuple[sessions.Use, ...], act: Callable[[], T]) -> T:
+    with sessions.among(uses):
+        return act()

@@ -9,7 +9,7 @@ import msgspec
 from postroom.brokers.base import Cancelling
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
+from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
 from postroom.queues import registry
 from postroom.queues.queue import SIGNALS_SUFFIX, Queue
 from postroom.relay.sources import sources
@@ -40,6 +40,7 @@ def notify_flow(
     value: Any = None,
     *,
     event_id: str | None = None,
+    outbox: bool = True,
     using: str | None = None,
     connection: Any = None,
 ) -> None:
@@ -47,20 +48,28 @@ def notify_flow(
     flow waits. If the flow has ended, it is ignored.
 
     ``queue`` is the flow's queue, and ``flow_id`` is the id of the event that started the flow. Of several
-    notifications with the same name and ``event_id``, the flow gets only the first. Transactions, ``using``,
-    ``connection`` and exceptions are those of ``queue_json_publish``. Raises UnknownQueue if the queue has no flow.
+    notifications with the same name and ``event_id``, the flow gets only the first. Transactions, ``outbox``,
+    ``using``, ``connection`` and exceptions are those of ``queue_json_publish``. Raises UnknownQueue if the queue has
+    no flow.
     """
-    if connection is None:
-        refuse_on_a_loop("notify_flow", "anotify_flow")
+    refuse_async("notify_flow", "anotify_flow", connection)
     event = _notification(queue, flow_id, name, value, event_id)
-    queue_json_publish(_signals_of(queue), event, using=using, connection=connection)
+    queue_json_publish(_signals_of(queue), event, outbox=outbox, using=using, connection=connection)
 
 
 async def anotify_flow(
-    queue: Queue[Any] | str, flow_id: str, name: str, value: Any = None, *, event_id: str | None = None
+    queue: Queue[Any] | str,
+    flow_id: str,
+    name: str,
+    value: Any = None,
+    *,
+    event_id: str | None = None,
+    outbox: bool = True,
+    connection: Any = None,
 ) -> None:
-    """Notifies a flow like ``notify_flow``, from async code."""
-    await aqueue_json_publish(_signals_of(queue), _notification(queue, flow_id, name, value, event_id))
+    """Notifies a flow like ``notify_flow``, with the connections of ``aqueue_json_publish``."""
+    event = _notification(queue, flow_id, name, value, event_id)
+    await aqueue_json_publish(_signals_of(queue), event, outbox=outbox, connection=connection)
 
 
 def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any, event_id: str | None) -> Notification:

@@ -1,0 +1,144 @@
+"""Notices the end of the caller's transaction, to wake consumers and the background relay.
+
+A wake after a rollback is harmless. A missed one only delays an event, because consumers and ``postroom relay`` poll.
+"""
+
+import logging
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from .rows import Transaction
+
+log = logging.getLogger("postroom")
+
+IDLE: Final = 0
+"""The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
+
+WATCH_TIMEOUT: Final = 30.0
+"""Seconds for which the transaction of an async connection is watched."""
+
+MAX_NAMED: Final = 10
+"""How many events of a session are remembered, to name them in a warning."""
+
+_WAKES: Final = "postroom.wakes"
+_WRITTEN: Final = "postroom.written"
+
+_Wakes = list[Callable[[], None]]
+
+_watched: WeakKeyDictionary[Any, dict[int, _Wakes]] = WeakKeyDictionary()
+"""For each event loop, the wakes that wait for an async connection, by its ``id``."""
+
+
+def wake_after_commit(transaction: Transaction) -> None:
+    """Arranges that the transaction's ``wakes`` are called when it ends. A blocking driver does not tell that, so
+    they are called only if it is psycopg in autocommit."""
+    connection, core, wakes = transaction.connection, transaction.core, transaction.wakes
+    if (later := getattr(core, "after_real_commit", None)) is not None:  # in the transaction of ``once``
+        later += wakes
+        return
+    if core is not None and connection is not core:
+        _after_session(connection, transaction)
+        if connection.bind is not core:
+            return  # otherwise the connection's owner may commit later than the session
+    if not wakes:
+        return
+    if core is not None:
+        _after_connection(core, wakes)
+        if transaction.is_async and (its := core.get_transaction()) is not None:
+            _watch(core, lambda: bool(its.is_active), wakes)
+    elif transaction.is_async:
+        _watch(connection, lambda: _in_transaction(connection), wakes)
+    elif getattr(getattr(connection, "info", None), "transaction_status", None) == IDLE:
+        _wake(wakes)
+
+
+def _wake(wakes: _Wakes) -> None:
+    while wakes:
+        wakes.pop()()
+
+
+# SQLAlchemy's Session
+
+
+def _after_session(session: Any, transaction: Transaction) -> None:
+    if _WAKES not in session.info:
+        session.info |= {_WAKES: [], _WRITTEN: []}
+        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_commit", _session_decided)
+        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_rollback", _session_decided)
+        _listen_once(sys.modules["sqlalchemy.orm"].Session, "after_transaction_end", _session_ended)
+    session.info[_WAKES] += transaction.wakes
+    if session.bind is not transaction.core:
+        written = session.info[_WRITTEN]
+        written += transaction.written[: MAX_NAMED - len(written)]
+
+
+def _session_decided(session: Any) -> None:
+    if _WRITTEN in session.info and not session.in_nested_transaction():
+        session.info[_WRITTEN].clear()
+
+
+def _session_ended(session: Any, transaction: Any) -> None:
+    if transaction.parent is None and _WAKES in session.info:
+        _wake(session.info[_WAKES])
+        while session.info[_WRITTEN]:
+            log.warning("%s is discarded, because its session ended without a commit", session.info[_WRITTEN].pop(0))
+
+
+# SQLAlchemy's Connection, whose event "commit" comes before the commit
+
+
+def _after_connection(connection: Any, wakes: _Wakes) -> None:
+    connection.info.setdefault(_WAKES, []).extend(wakes)
+    _listen_once(sys.modules["sqlalchemy.pool"].Pool, "checkin", _returned)
+    _listen_once(connection, "begin", _began)
+
+
+def _returned(_: Any, record: Any) -> None:
+    if record is not None:
+        _wake(record.info.get(_WAKES, []))
+
+
+def _began(connection: Any) -> None:
+    _wake(connection.info.get(_WAKES, []))
+
+
+def _listen_once(target: Any, name: str, listener: Callable[..., None]) -> None:
+    event = sys.modules["sqlalchemy"].event
+    if not event.contains(target, name, listener):
+        event.listen(target, name, listener)
+
+
+# Async connections, which have no hook for the commit
+
+
+def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
+    """Checks on the event loop whether the transaction has ended, less often with time. That sends nothing."""
+    import asyncio
+
+    key, loop, began = id(connection), asyncio.get_running_loop(), time.monotonic()
+    watched = _watched.setdefault(loop, {})
+    if key in watched:
+        watched[key] += wakes
+        return
+
+    def look() -> None:
+        waited = time.monotonic() - began
+        if waited < WATCH_TIMEOUT and is_open():
+            loop.call_later(min(0.001 + waited / 4, 0.1), look)
+        else:
+            _wake(watched.pop(key))
+
+    watched[key] = list(wakes)
+    look()
+
+
+def _in_transaction(connection: Any) -> bool:
+    if hasattr(connection, "pgconn"):
+        return bool(not connection.closed and connection.info.transaction_status != IDLE)
+    try:
+        return bool(not connection.is_closed() and connection.is_in_transaction())
+    except sys.modules["asyncpg"].InterfaceError:  # it is back in its pool
+        return False

@@ -1,0 +1,104 @@
+"""The outbox of the bound database: its tables, and the background relay that empties it."""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from sqlalchemy import URL
+from sqlalchemy.exc import SQLAlchemyError
+
+from postroom.brokers.base import ConnectionTarget
+from postroom.errors import OutboxError, PostroomError, SettingsError
+from postroom.outbox import tables
+from postroom.outbox.database import Database
+from postroom.outbox.dialect import OUTBOX, SQLALCHEMY_VENDORS
+from postroom.outbox.rows import Transaction
+from postroom.relay import background_relay
+from postroom.relay.sources import Source, opened_with
+from postroom.runtime.runtime import current, settings
+
+from .binding import Binding
+from .tables import create_tables
+
+NAME: Final = "default"
+"""The name of the outbox in logs, checks and metrics."""
+
+_EXISTS: Final = {
+    "postgresql": f"SELECT 1 WHERE to_regclass('{OUTBOX}') IS NOT NULL",
+    "mysql": f"SELECT 1 FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = '{OUTBOX}'",  # noqa: S608
+}
+
+
+class Outbox:
+    """Creates its tables when they are first needed, except in a test."""
+
+    def __init__(self, binding: Binding) -> None:
+        self._binding = binding
+        self._exists = False
+
+    def sources(self) -> list[Source]:
+        """Returns the outbox, unless no other connection could read it."""
+        with suppress(SettingsError):  # the application has no engine yet
+            if not self._binding.is_in_memory and self._binding.url.get_backend_name() in SQLALCHEMY_VENDORS:
+                return [Source(NAME, self.open, not self._has_broker())]
+        return []
+
+    def open(self) -> Database:
+        """Opens the outbox on a blocking connection. Raises OutboxError."""
+        if not self._exists and current().test_relay is None and not self._has_broker():
+            with suppress(PostroomError):  # the first statement reports what is wrong
+                self._create()
+        return opened_with(NAME, lambda: self._binding.blocking_engine.raw_connection())
+
+    def serve(self, transaction: Transaction) -> None:
+        """Arranges that a transaction of this database finds the table, and that its rows are relayed after the
+        commit. A driver's own connection counts as one of this database if it is of the same kind."""
+        with suppress(SettingsError):
+            if transaction.core is not None:
+                is_here = _place(transaction.core.engine.url) == _place(self._binding.url)
+            else:
+                is_here = transaction.dialect.vendor == SQLALCHEMY_VENDORS.get(self._binding.url.get_backend_name())
+            if is_here and current().test_relay is None:
+                transaction.before_outbox = partial(self._before_rows, transaction, set())
+
+    def _before_rows(self, transaction: Transaction, queues: set[str], queue: str) -> None:
+        if not queues:
+            self._find_table(transaction)
+        if queue not in queues and not self._binding.is_in_memory:
+            queues.add(queue)
+            transaction.wakes.append(lambda: background_relay.of_process.put(NAME, queue))
+
+    def _find_table(self, transaction: Transaction) -> None:
+        if transaction.dialect.vendor == "sqlite":
+            # Another connection would wait for this transaction's lock. A rollback may drop the table again.
+            for statement in tables.statements("sqlite", [OUTBOX]):
+                transaction.execute(statement, ())
+        elif not self._exists:
+            # MySQL would commit the transaction if it created a table.
+            if transaction.execute(_EXISTS[transaction.dialect.vendor], ()) < 1:
+                self._create()
+            self._exists = True
+
+    def _create(self) -> None:
+        try:
+            create_tables(self._binding.blocking_engine)
+        except SQLAlchemyError as error:
+            why = str(getattr(error, "orig", error)).strip().partition("\n")[0]
+            raise OutboxError(
+                f"the bound database has no outbox, and Postroom could not create it ({why}): print the SQL with "
+                "`postroom sql`, and run it as a role that may create tables"
+            ) from error
+        self._exists = True
+
+    def _has_broker(self) -> bool:
+        url = self._binding.url
+        broker = current().transactions() if url.get_backend_name() == "postgresql" else None
+        host, port = url.host or url.query.get("host", "/"), url.port or url.query.get("port", 5432)
+        return broker is not None and (
+            settings().database is not None
+            or (str(port).isdigit() and broker.is_at(ConnectionTarget(str(host), int(str(port)), url.database or "")))
+        )
+
+
+def _place(url: URL) -> tuple[object, ...]:
+    return url.get_backend_name(), url.host, url.port, url.database

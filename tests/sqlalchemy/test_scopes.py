@@ -1,0 +1,196 @@
+"""A publish joins the session of its request, in FastAPI and in Flask, or that of its worker."""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+import httpx
+import pytest
+import sqlmodel
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request
+from fastapi.testclient import TestClient
+from flask import Flask, abort
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import select
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from postroom import (
+    Queue,
+    aqueue_json_publish,
+    assign_queue,
+    queue_json_publish,
+)
+from postroom.errors import SettingsError
+from postroom.sqlalchemy import bind
+from testbed.database import Database
+from testbed.waiting import PATIENCE
+from tests.sqlalchemy.shop import Order, Shop, on_both, on_sqlite, opened
+
+
+@pytest.fixture
+def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
+    with opened(database, tmp_path) as its:
+        yield its
+
+
+def call_together(app: FastAPI, paths: list[str]) -> list[int]:
+    async def main() -> list[int]:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+            return [each.status_code for each in await asyncio.gather(*map(client.post, paths))]
+
+    return asyncio.run(main())
+
+
+@on_both
+@pytest.mark.parametrize("with_app", [True, False])
+def test_an_async_dependency(shop: Shop, with_app: bool) -> None:
+    app, sessions = FastAPI(), async_sessionmaker(shop.async_engine())
+    bind(sessions, app=app if with_app else None)
+    everyone = asyncio.Barrier(6)
+
+    async def get_db() -> AsyncIterator[AsyncSession]:
+        async with sessions() as session:
+            yield session
+
+    @app.post("/{number}")
+    async def order(number: int, session: Annotated[AsyncSession, Depends(get_db)], later: BackgroundTasks) -> None:
+        await everyone.wait()
+        await aqueue_json_publish(shop.jobs, number)
+        await everyone.wait()
+        if number % 2:
+            raise HTTPException(409)
+        session.add(its := Order())
+        await session.commit()
+        await session.refresh(its)
+        await aqueue_json_publish(shop.jobs, 10 + number)
+        later.add_task(shop.publish, 20 + number)
+
+    assert call_together(app, [f"/{number}" for number in range(6)]) == [200, 409] * 3
+    assert sorted(shop.arrived()) == [0, 2, 4, 10, 12, 14, 20, 22, 24]
+
+
+def blocking_application(shop: Shop, requests: int) -> FastAPI:
+    app, everyone = FastAPI(), threading.Barrier(requests, timeout=PATIENCE)
+
+    @app.middleware("http")
+    async def in_another_task(request: Request, call_next: Any) -> Any:
+        return await call_next(request)
+
+    def get_db() -> Iterator[Session]:
+        with sqlmodel.Session(shop.engine) as session:
+            yield session
+
+    def log_in(session: Annotated[Session, Depends(get_db)]) -> None:
+        session.execute(select(Order)).all()
+        everyone.wait()
+
+    def finish(number: int, session: Session) -> None:
+        if number % 2:
+            raise HTTPException(409)
+        session.add(Order())
+        session.commit()
+
+    @app.post("/blocking/{number}", dependencies=[Depends(log_in)])
+    def blocking(number: int, session: Annotated[Session, Depends(get_db)], later: BackgroundTasks) -> None:
+        shop.publish(number)
+        finish(number, session)
+        later.add_task(aqueue_json_publish, shop.jobs, 10 + number)
+
+    @app.post("/async/{number}", dependencies=[Depends(log_in)])
+    async def mixed(number: int, session: Annotated[Session, Depends(get_db)]) -> None:
+        await aqueue_json_publish(shop.jobs, number)
+        finish(number, session)
+
+    return app
+
+
+@on_both
+def test_a_blocking_dependency(shop: Shop) -> None:
+    bind(shop.engine, app=(app := blocking_application(shop, 6)))
+    paths = [*(f"/blocking/{number}" for number in range(4)), "/async/4", "/async/5"]
+    assert call_together(app, paths) == [200, 409] * 3
+    assert sorted(shop.arrived()) == [0, 2, 4, 10, 12]
+
+
+@on_sqlite
+@pytest.mark.parametrize("path", ["/blocking/1", "/async/1"])
+def test_a_blocking_dependency_needs_the_application(shop: Shop, path: str) -> None:
+    bind(shop.engine)
+    with pytest.raises(SettingsError, match=r"bind\(engine, app=app\)"):
+        TestClient(blocking_application(shop, 1)).post(path)
+    assert shop.arrived() == []
+
+
+@on_sqlite
+def test_a_session_from_middleware_and_a_binding_from_the_lifespan(shop: Shop) -> None:
+    @contextlib.asynccontextmanager
+    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+        bind(shop.engine, app=app)
+        yield
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.middleware("http")
+    async def with_session(request: Request, call_next: Any) -> Any:
+        with Session(shop.engine) as request.state.db:
+            return await call_next(request)
+
+    @app.post("/{number}")
+    async def order(number: int, request: Request) -> None:
+        await aqueue_json_publish(shop.jobs, number)
+        (request.state.db.rollback if number % 2 else request.state.db.commit)()
+
+    with TestClient(app) as client:
+        client.post("/1")
+        client.post("/2")
+    assert shop.arrived() == [2]
+
+
+@on_both
+def test_flask_sqlalchemy(shop: Shop) -> None:
+    db, app = SQLAlchemy(), Flask(__name__)
+    bind(db)
+    app.config["SQLALCHEMY_DATABASE_URI"] = shop.url
+    db.init_app(app)
+
+    @app.post("/<how>")
+    def order(how: str) -> str:
+        shop.publish(how)
+        if how == "aborted":
+            abort(409)
+        if how == "raised":
+            raise ZeroDivisionError
+        if how != "only-published":
+            db.session.add(Order())
+        if how == "committed":
+            db.session.commit()
+            shop.publish("after")
+        return ""
+
+    for how in ("aborted", "raised", "forgotten", "committed", "only-published"):
+        app.test_client().post(f"/{how}")
+    assert shop.arrived() == ["committed", "after", "only-published"]
+
+
+@on_sqlite
+def test_a_worker_that_leaves_its_session_open(shop: Shop, request: pytest.FixtureRequest) -> None:
+    bind(sessions := scoped_session(sessionmaker(shop.engine)))
+    steps: Queue[str] = Queue("steps", str, max_attempts=1)
+
+    @assign_queue(steps)
+    def step(how: str) -> None:
+        shop.publish(how)
+        if how == "failed":
+            raise ZeroDivisionError
+
+    sessions.commit()  # by an earlier event on this thread
+    room = request.getfixturevalue("postroom")
+    for how in ("failed", "done"):
+        queue_json_publish(steps, how, outbox=False)
+    room.drain(raises=False)
+    assert room.published(shop.jobs) == ["done"]
+    sessions.remove()

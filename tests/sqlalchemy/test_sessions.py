@@ -1,0 +1,255 @@
+"""After ``bind``, a publish joins the session that is open where it is called."""
+
+import asyncio
+import contextlib
+import gc
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, event, select, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from postroom import acancel_event, aqueue_json_publish, cancel_event
+from postroom.runtime import runtime
+from postroom.sqlalchemy import bind
+from testbed.database import Database
+from testbed.waiting import PATIENCE, eventually
+from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, opened
+
+
+@pytest.fixture
+def shop(database: Database, tmp_path: Path) -> Iterator[Shop]:
+    with opened(database, tmp_path) as its:
+        yield its
+
+
+def test_events_follow_the_commit_and_the_rollback(shop: Shop) -> None:
+    bind(shop.engine)
+    shop.publish("no session")
+    with Session(shop.engine) as session:
+        shop.publish("rolled back before the first statement")
+        session.rollback()
+        shop.publish("before the first statement")
+        session.add(Order())
+        shop.publish("opted out", outbox=False)
+        assert shop.arrived() == ["no session", "opted out"]
+        session.commit()
+        shop.publish("rolled back after a commit")
+        session.add(Order())
+        session.flush()
+        session.rollback()
+        shop.publish("before the block")
+        with session.begin():
+            shop.publish("in the block")
+    shop.publish("after the session")
+    assert shop.arrived()[2:] == [
+        "before the first statement",
+        "before the block",
+        "in the block",
+        "after the session",
+    ]
+
+
+@on_postgres
+def test_savepoints_and_an_explicit_connection_keep_the_order(shop: Shop) -> None:
+    bind(sessions := sessionmaker(shop.engine))
+    with sessions.begin() as session:
+        shop.publish(1)
+        with contextlib.suppress(ZeroDivisionError), session.begin_nested():
+            with session.begin_nested():
+                shop.publish("released, and then rolled back")
+            shop.publish("rolled back", connection=session)
+            raise ZeroDivisionError
+        with session.begin_nested():
+            shop.publish(2)
+        shop.publish(3, connection=session)
+        assert cancel_event(shop.jobs, shop.publish("cancelled")) is None
+        shop.publish(4)
+    assert shop.arrived() == [1, 2, 3, 4]
+
+
+@on_both
+def test_after_a_commit_and_a_refresh_the_event_is_published_at_the_close(shop: Shop) -> None:
+    bind(shop.engine)
+    with contextlib.suppress(ZeroDivisionError), Session(shop.engine) as session:
+        session.add(order := Order())
+        session.commit()
+        session.refresh(order)
+        shop.publish(order.number)
+        raise ZeroDivisionError
+    assert shop.arrived() == [order.number]
+
+
+@on_sqlite
+@pytest.mark.parametrize("how", ["added", "executed", "modified", "failed", "explicit"])
+def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how: str, caplog: Any) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session, session.begin():
+        session.add(Order(number=1))
+    with contextlib.suppress(ZeroDivisionError), Session(shop.engine) as session:
+        event_id = shop.publish("lost", connection=session if how == "explicit" else None)
+        if how == "added":
+            session.add(Order())
+        elif how == "executed":
+            session.execute(text("DELETE FROM orders"))
+        elif how == "modified":
+            session.get_one(Order, 1).email = "ada@example.com"
+        elif how == "failed":
+            raise ZeroDivisionError
+    assert shop.arrived() == []
+    (warning,) = caplog.messages
+    assert warning.startswith(f"the event {event_id} for queue 'jobs' is discarded")
+
+
+@on_sqlite
+def test_a_session_that_only_reads_needs_no_commit(shop: Shop, caplog: Any) -> None:
+    bind(shop.engine)
+    try:
+        raise ZeroDivisionError
+    except ZeroDivisionError:
+        with Session(shop.engine) as session:
+            session.execute(select(Order))
+            session.execute(text("select 1"))
+            shop.publish("read")
+    assert (shop.arrived(), caplog.messages) == (["read"], [])
+
+
+@on_both
+def test_a_commit_that_fails_publishes_nothing(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session:
+        session.add_all([Order(email="ada"), Order(email="ada")])
+        shop.publish("failed")
+        with pytest.raises(IntegrityError):
+            session.commit()
+        session.rollback()
+        shop.publish("next")
+        session.commit()
+    assert shop.arrived() == ["next"]
+
+
+@on_sqlite
+def test_nested_sessions_and_other_engines(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as outer:
+        outer.add(Order())
+        with Session(shop.engine) as inner:
+            shop.publish("inner")
+            inner.commit()
+        with Session(shop.engine):
+            shop.publish("handed to the outer session")
+        with Session(create_engine("sqlite://")) as other:
+            shop.publish("outer")
+            other.commit()
+        assert shop.arrived() == ["inner"]
+        outer.rollback()
+    assert shop.arrived() == ["inner"]
+
+
+@on_both
+def test_listeners_may_publish_during_the_commit(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session:
+        event.listen(session, "after_flush", lambda *_: shop.publish("flush"))
+        event.listen(session, "after_commit", lambda *_: shop.publish("commit"))
+        session.add(Order())
+        session.commit()
+        assert shop.arrived() == ["flush", "commit"]
+
+
+@on_sqlite
+def test_a_scoped_session_is_joined_on_its_own_thread_only(shop: Shop) -> None:
+    bind(sessions := scoped_session(sessionmaker(shop.engine)))
+    sessions.add(Order())
+    shop.publish("rolled back")
+    thread = threading.Thread(target=shop.publish, args=["other thread"])
+    thread.start()
+    thread.join()
+    sessions.rollback()
+    sessions.remove()
+    assert shop.arrived() == ["other thread"]
+
+
+@on_sqlite
+def test_a_session_that_is_never_closed_publishes_when_it_is_collected_or_at_the_exit(shop: Shop) -> None:
+    script = f"""
+import postroom, postroom.sqlalchemy, sqlalchemy.orm
+postroom.configure(broker="sqlite:///{shop.folder}/queues.db", publish_timeout={PATIENCE})
+postroom.sqlalchemy.bind(engine := sqlalchemy.create_engine("{shop.url}"))
+session = sqlalchemy.orm.Session(engine)
+session.commit()
+postroom.queue_json_publish(postroom.Queue("jobs"), "exit")
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
+    bind(shop.engine)
+    session = Session(shop.engine)
+    session.commit()
+    shop.publish("collected")
+    del session
+    gc.collect()
+    eventually(lambda: shop.arrived() == ["exit", "collected"], shop.arrived)
+
+
+@on_sqlite
+def test_a_database_in_memory_needs_no_relay(shop: Shop) -> None:
+    bind(engine := create_engine("sqlite://"))
+    with Session(engine) as session:
+        shop.publish("rolled back")
+        session.rollback()
+        shop.publish("committed")
+        session.commit()
+        assert shop.arrived() == ["committed"]
+
+
+@on_both
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine(driver)))
+    everyone = asyncio.Barrier(6)
+
+    async def request(number: int) -> None:
+        async with sessions() as session:
+            await everyone.wait()
+            await aqueue_json_publish(shop.jobs, number)
+            await acancel_event(shop.jobs, await aqueue_json_publish(shop.jobs, "cancelled", delay=3600))
+            await everyone.wait()
+            await (session.rollback() if number % 2 else session.commit())
+
+    async def main() -> None:
+        async with sessions() as session:
+            session.add(Order())
+            await asyncio.gather(*map(request, range(6)))
+            await asyncio.create_task(aqueue_json_publish(shop.jobs, 6))
+            await asyncio.to_thread(shop.publish, "a thread that works for this task")
+            await aqueue_json_publish(shop.jobs, 7, outbox=False)
+            await session.rollback()
+
+    asyncio.run(main())
+    assert sorted(shop.arrived()) == [0, 2, 4, 6, 7]
+    assert runtime.broker().figures("jobs").delayed == 0
+    (warning,) = caplog.messages
+    assert "a task publishes at once" in warning
+
+
+@on_sqlite
+def test_an_async_session_that_is_closed_without_a_commit(shop: Shop) -> None:
+    bind(sessions := async_scoped_session(async_sessionmaker(shop.async_engine()), asyncio.current_task))
+
+    async def main() -> None:
+        with contextlib.suppress(ZeroDivisionError):
+            async with sessions():
+                await aqueue_json_publish(shop.jobs, "failed")
+                raise ZeroDivisionError
+        await sessions.execute(select(Order))
+        await aqueue_json_publish(shop.jobs, "read")
+        await sessions.remove()
+
+    asyncio.run(main())
+    assert shop.arrived() == ["read"]
