@@ -42,9 +42,12 @@ def broker_for(args: Any) -> Broker:
     current = settings_for(args)
     if current.app is not None:
         from postroom.operate.import_application import load
+        from postroom.queues import unused_broker
 
         load(current.app)
         current = runtime.settings()
+        if warning := unused_broker.warning(current):
+            print(f"postroom: {warning}", file=sys.stderr)
     current_broker = runtime.broker()
     if current_broker.file is not None:
         _check_file(current_broker.file, current)

@@ -169,6 +169,8 @@ class Consumer:
             queue.after_outage = time.monotonic() - began > SLOW_CONNECT
         if reloads:
             loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
+        if self._declared.broker_warning:
+            log.error("%s", self._declared.broker_warning)
         log.info("%s: consuming %s", self._broker.url, ", ".join(sorted(self._deliveries.queues)))
         if self._options.queues == "shared" and len(self._served) < len(self._declared.queues):
             dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)

@@ -4,6 +4,7 @@ For pdb, coverage and other debuggers. The connection has its own thread, so it 
 """
 
 import asyncio
+import logging
 import signal
 import threading
 from collections.abc import Coroutine
@@ -29,6 +30,8 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     """Consumes in this process until SIGTERM or SIGINT, and returns the exit status. ``prints`` writes a line to
     stdout for every consumed event. Raises PostroomError if the consumer cannot start."""
     declared = declare(Start(app, flags, [], True))
+    if declared.broker_warning:
+        logging.getLogger("postroom").error("%s", declared.broker_warning)
     serving = chosen(declared, queues)
     broker, log, loop = connect(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()

@@ -17,7 +17,7 @@ from msgspec import structs
 from postroom.brokers.connect import may_join_transactions
 from postroom.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import discovery, exception_text, project, registry
+from postroom.queues import discovery, exception_text, project, registry, unused_broker
 from postroom.queues.assign import Assignment
 from postroom.queues.worker import BatchWorker, Worker
 from postroom.runtime.extension import Extension
@@ -209,6 +209,7 @@ def declare(start: Start) -> Declared:
         configured.alerts,
         project.packages(),
         sorted(extensions.headers),
+        broker_warning=unused_broker.warning(configured),
     )
 
 

@@ -74,7 +74,7 @@ class Declared(Struct, tag=2, array_like=True):
 
     An extension wants to know of a new dead letter if its queue is in ``on_buried``, if it has one of
     ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor. ``fork_obstacle`` says why the
-    process cannot be forked safely."""
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -86,6 +86,7 @@ class Declared(Struct, tag=2, array_like=True):
     project: list[str] = []
     on_buried_headers: list[str] = []
     fork_obstacle: str = ""
+    broker_warning: str = ""
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))

@@ -13,7 +13,7 @@ from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import BrokerError, PostroomError
 from postroom.policy.checks import CheckState, Level, letters, unrelayed, working
 from postroom.policy.report import stranger
-from postroom.queues import registry
+from postroom.queues import registry, unused_broker
 from postroom.queues.project import packages
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import connect, settings
@@ -70,7 +70,9 @@ def _settings(current: Settings) -> Iterator[Finding]:
         if value not in (None, DJANGO):  # manage.py sets the application "django"
             shown = "***" if name in ("live_secret", "alerts") else masked(str(value))
             yield ok("settings", f"{name} = {shown} from {current.sources[name]}")
-    if current.sources["broker"] == current.sources["base_dir"] == "default":
+    if unused := unused_broker.warning(current):
+        yield Finding("warning", "settings", unused)
+    elif current.sources["broker"] == current.sources["base_dir"] == "default":
         yield warning(
             "settings",
             "no setting names the broker, so a program that starts in another folder uses another file",
