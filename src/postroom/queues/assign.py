@@ -4,13 +4,14 @@ import inspect
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
+from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
 
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
-from postroom.wire.codec import Codec, name_of
+from postroom.wire.codec import Codec, mentions_pydantic, name_of
 
 from .declaring import SourceLine, declares, expect, here, refuse
 from .queue import Queue
@@ -287,7 +288,7 @@ def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
         for key in (known.order, known.counted_by):
             if key is not None:
                 key.check(wanted)
-    elif wanted is not Any and wanted != known.payload:
+    elif wanted is not Any and _without_metadata(wanted) != _without_metadata(known.payload):
         raise DeclarationError(
             f"{target.__qualname__} consumes {wanted!r}, but queue {known.name!r} carries {known.payload!r}"
         )
@@ -300,18 +301,25 @@ def _payload_type(target: Any) -> Any:
         _check_arguments(target, None)
         first = next(iter(inspect.signature(target).parameters), "")
         try:
-            return get_type_hints(target).get(first, Any)
+            annotated = get_type_hints(target, include_extras=True).get(first, Any)
         except NameError as error:
             raise DeclarationError(
                 f"what {target.__qualname__} consumes cannot be read from its annotations: {error}; they are read "
                 "when it is assigned, so what they name must be imported, not for type checkers alone"
             ) from error
+        # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
+        return annotated if mentions_pydantic(annotated) else _without_metadata(annotated)
     for cls in target.__mro__:
         for base in getattr(cls, "__orig_bases__", ()):
             if get_origin(base) in (Worker, BatchWorker):
                 payload = get_args(base)[0]
                 return Any if isinstance(payload, TypeVar) else payload
     return Any
+
+
+def _without_metadata(payload: Any) -> Any:
+    """Returns a type without its ``Annotated``, at any depth."""
+    return get_type_hints(SimpleNamespace(__annotations__={"payload": payload}))["payload"]
 
 
 def _check(name: str, kind: WorkerKind, options: Options) -> None:
