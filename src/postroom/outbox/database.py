@@ -92,7 +92,6 @@ class Database:
 
     def __init__(self, name: str, connection: Any, dialect: Dialect, close: Callable[[], None]) -> None:
         self.name = name
-        self.delete_timeout = DELETE_TIMEOUT
         self._close = close
         self._connection = connection
         self.dialect = dialect
@@ -197,7 +196,7 @@ class Database:
             return
         # This waits even for a long transaction, because the rows would otherwise be published again.
         before = self.one("PRAGMA busy_timeout")
-        self.do(f"PRAGMA busy_timeout = {self.delete_timeout * 1000:.0f}")
+        self.do(f"PRAGMA busy_timeout = {DELETE_TIMEOUT * 1000:.0f}")
         try:
             self.do(deletion)
         finally:

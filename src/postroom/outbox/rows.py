@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from postroom.brokers.base import ConnectionTarget, Execute, Transactions
 from postroom.errors import OutboxError
+from postroom.runtime.runtime import current
 from postroom.wire.message import Headers, Message
 
 from .dialect import OUTBOX, Dialect
@@ -122,6 +123,10 @@ def insert_cancellation(transaction: Transaction, queue: str, event_id: str, run
 
 
 def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:
+    if (test_relay := current().test_relay) is not None:
+        decoded = [row((0, *values[start : start + 4])) for start in range(0, len(values), 4)]
+        if test_relay.take(transaction, decoded):
+            return
     transaction.before_outbox(queue)
     marks = ", ".join([transaction.dialect.mark] * 4)
     rows = ", ".join([f"({marks})"] * (len(values) // 4))

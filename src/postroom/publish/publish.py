@@ -355,8 +355,6 @@ def send(
         from postroom.outbox.rows import insert
 
         surrounded(queue, messages, lambda: join(connection, lambda its: insert(its, queue, messages, delay)))
-        if (test_relay := current().test_relay) is not None:
-            test_relay(queue, messages)
     elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)
     elif using is not None:

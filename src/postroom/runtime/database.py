@@ -76,3 +76,14 @@ class ApplicationDatabase(Protocol):
 
     def results(self, using: str | None) -> ResultsTable:
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""
+
+
+class TestRelay(Protocol):
+    """What takes the place of the outbox and the relay in a test with ``postroom.testing``."""
+
+    def take(self, transaction: Any, rows: Sequence[Any]) -> bool:
+        """Keeps rows of ``outbox.rows`` until their transaction commits. If it returns False, insert them."""
+
+    def database(self) -> Any:
+        """Returns the Connection of SQLAlchemy that has the test's own transaction, or else the Engine in which the
+        test has published, or None."""

@@ -18,7 +18,7 @@ from postroom.url import PydanticURL, SQLAlchemyURL
 from postroom.wire.message import Message
 
 from .configuration import Configuration
-from .database import ApplicationDatabase
+from .database import ApplicationDatabase, TestRelay
 from .extension import Extension
 from .extensions import Extensions
 from .registry import Registry
@@ -31,7 +31,7 @@ class Runtime:
     """Holds what a process has one of. The broker is created from the settings when it is first needed.
 
     ``clock`` tells workers the time, in seconds since the epoch. ``test_relay`` is set only in a test, where no relay
-    runs: it receives the events that ``connection=`` has written, and a commit in Django publishes on its own thread.
+    runs, and a commit in Django publishes on its own thread.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Runtime:
         registry: Registry,
         extensions: Extensions,
         clock: Callable[[], float] = time.time,
-        test_relay: Callable[[str, Sequence[Message]], None] | None = None,
+        test_relay: TestRelay | None = None,
     ) -> None:
         self.configuration = configuration
         self.registry = registry

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, overload
 
 from msgspec import Struct
 
+from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
 from postroom.errors import NoReply, PostroomError
 from postroom.live.outcomes import OUTCOME
@@ -21,11 +22,11 @@ from postroom.wire.headers import RUNNER, text
 from postroom.wire.message import Message
 
 from .application import django_is_used, load_workers, worker_context
+from .commits import Commits
 from .drain import Drain
 from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
-from .handed_over import HandedOver
 from .loops import awaiting
 from .transaction import TestTransaction
 
@@ -62,7 +63,7 @@ class Room:
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
-        self.handed_over = HandedOver()
+        self.commits = Commits()
 
     @overload
     def published(self, queue: Queue[P]) -> list[P]: ...
@@ -72,8 +73,8 @@ class Room:
         """All payloads that this test has published to ``queue``, in order, decoded as a worker gets them. Consumed
         ones are included. Raises UnknownQueue.
 
-        In Django's TestCase, first does what the commit would do. Events published with ``connection=`` count after
-        their commit."""
+        In Django's TestCase, first does what the commit would do. Other events of a transaction count after its
+        commit, or after that of their session."""
         declared = registry.queue(queue)
         self._commit()
         return [declared.codec.decode(body) for name, body in self._published if name == declared.name]
@@ -150,7 +151,16 @@ class Room:
 
     def _commit(self) -> None:
         self._transaction.commit()
-        self.handed_over.publish()
+        self.commits.publish()
+
+
+class _Runtime(Runtime):
+    """Publishes what is committed before each use of the broker, so that the tested code finds it there."""
+
+    def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
+        if _room is not None:
+            _room.commits.publish_watched()
+        return super().broker_for(messages)
 
 
 _room: Room | None = None
@@ -182,12 +192,12 @@ def open_room() -> Iterator[Room]:
     broker.asked, broker.published = _room.answer, _room.record
     # Modules that the test imports stay imported, so what they declare and configure is shared with the real runtime.
     real = current()
-    swap(Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.handed_over.record))
+    swap(_Runtime(real.configuration, real.registry, real.extensions, broker.clock, _room.commits))
     try:
         try:
             yield _room
         finally:
-            _room.handed_over.end()
+            _room.commits.end()
     finally:
         _room = None
         del broker.asked, broker.published

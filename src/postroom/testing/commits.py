@@ -1,0 +1,95 @@
+"""Takes the place of the outbox and the relay in a test, so that the test's database needs no tables.
+
+What a transaction publishes or cancels is kept in memory. A watcher tells when the transaction has committed:
+``commits_sqlalchemy`` has the one for SQLAlchemy, and ``commits_driver`` those for the connections of drivers.
+"""
+
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+from postroom.outbox.rows import Row, Transaction
+from postroom.publish.publish import deliver
+from postroom.runtime.runtime import broker
+
+from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
+from .handed_over import HandedOver
+from .write import Write
+
+if TYPE_CHECKING:
+    from .commits_sqlalchemy import SQLAlchemyWatcher
+
+
+class Commits:
+    """Implements ``runtime.database.TestRelay``. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._writes: list[Write] = []
+        self._at_end = ExitStack()
+        self._postgresql = PostgreSQLWatcher(self._at_end)
+        self._sqlite = SQLiteWatcher()
+        self._mysql = HandedOver()
+        self._sqlalchemy: SQLAlchemyWatcher | None = None
+        if "sqlalchemy.orm" in sys.modules:
+            self._of_sqlalchemy()  # it also looks for the test's own transaction
+
+    def take(self, transaction: Transaction, rows: Sequence[Row]) -> bool:
+        write = Write(rows)
+        if transaction.core is not None:
+            self._of_sqlalchemy().watch(transaction, write)
+        elif transaction.connection is None:  # Django's, whose test databases have the outbox
+            return False
+        elif transaction.dialect.vendor == "postgresql":
+            self._postgresql.watch(transaction, write)
+        elif transaction.dialect.vendor == "sqlite":
+            self._sqlite.watch(transaction, write)
+        else:
+            self._mysql.record(rows)
+            return False
+        with self._lock:
+            self._writes.append(write)
+        return True
+
+    def database(self) -> Any:
+        return None if self._sqlalchemy is None else self._sqlalchemy.database()
+
+    def publish(self) -> None:
+        """Publishes everything that has been committed. Raises OutboxError."""
+        self.publish_watched()
+        self._mysql.publish()
+        if (held := sys.modules.get("postroom.sqlalchemy.held")) is not None:
+            held.release_unchanged()
+
+    def publish_watched(self) -> None:
+        """Publishes what the watchers have seen committed, in that order. It uses no database of the test."""
+        if not self._writes:
+            return
+        with self._lock:
+            self._postgresql.poll()
+            self._sqlite.poll()
+            committed = {each: each.committed for each in self._writes if each.committed}
+            self._writes = [each for each in self._writes if each not in committed]
+            for write in sorted(committed, key=committed.__getitem__):
+                for row in write.rows:
+                    _publish(row)
+
+    def end(self) -> None:
+        self._at_end.close()
+
+    def _of_sqlalchemy(self) -> "SQLAlchemyWatcher":
+        from .commits_sqlalchemy import SQLAlchemyWatcher
+
+        with self._lock:
+            if self._sqlalchemy is None:
+                self._sqlalchemy = SQLAlchemyWatcher(self._at_end)
+            return self._sqlalchemy
+
+
+def _publish(row: Row) -> None:
+    if row.meta.cancel:
+        broker().cancel(row.queue, row.message.id, row.meta.running)
+    else:
+        deliver(row.queue, [row.message], row.meta.due - row.message.published if row.meta.due else 0.0)

@@ -1,0 +1,140 @@
+"""Follows SQLAlchemy's transactions in a test, through its events.
+
+A write counts as committed when its connection commits, or when its session does. The two differ in the usual set-up
+of tests, where sessions are bound to a connection whose own transaction is rolled back after the test.
+"""
+
+import weakref
+from contextlib import ExitStack
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.session import _sessions
+
+from postroom.outbox.rows import Transaction
+
+from .write import Write, next_number
+
+
+class SQLAlchemyWatcher:
+    def __init__(self, at_end: ExitStack) -> None:
+        self._at_end = at_end
+        self._connections: dict[Connection, _Watched] = {}
+        self._engines: list[Engine] = []
+        self._outer: list[Connection] = []
+        for session in list(_sessions.values()):  # fixtures may have begun them
+            for connection in _connections_of(session):
+                self._began(session, None, connection)
+        self._listen(Session, "after_begin", self._began)
+        self._listen(Session, "after_commit", self._committed)
+        self._listen(Session, "after_rollback", self._rolled_back)
+
+    def watch(self, transaction: Transaction, write: Write) -> None:
+        connection = transaction.core
+        transaction.execute("SELECT 1", ())  # like an insert, this begins a transaction and fails in a broken one
+        if connection._is_autocommit_isolation():
+            write.commit()
+            return
+        if connection not in self._connections:
+            watched = self._connections[connection] = _Watched()
+            for name in ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
+                event.listen(connection, name, getattr(watched, name))
+                self._at_end.callback(event.remove, connection, name, getattr(watched, name))
+        if all(engine.dialect is not connection.dialect for engine in self._engines):
+            self._engines.append(connection.engine)
+            self._listen(connection.engine, "handle_error", self._failed)
+        session = transaction.connection
+        self._connections[connection].open[write] = weakref.ref(session) if session is not connection else None
+
+    def database(self) -> Connection | Engine | None:
+        """Returns the connection that the test's sessions are bound to, or else the engine of the first write."""
+        outer = (each for each in self._outer if not each.closed and each.in_transaction())
+        return next(outer, None) or next(iter(self._engines), None)
+
+    def _listen(self, target: Any, name: str, listener: Any) -> None:
+        event.listen(target, name, listener)
+        self._at_end.callback(event.remove, target, name, listener)
+
+    def _began(self, session: Session, transaction: Any, connection: Connection) -> None:
+        if _connections_of(session).get(connection) and connection not in self._outer:
+            self._outer.append(connection)
+
+    def _committed(self, session: Session) -> None:
+        if not session.in_nested_transaction():
+            for connection in _connections_of(session).keys() & self._connections.keys():
+                self._connections[connection].session_committed(session)
+
+    def _rolled_back(self, session: Session) -> None:
+        for connection in _connections_of(session).keys() & self._connections.keys():
+            self._connections[connection].session_rolled_back()
+
+    def _failed(self, context: Any) -> None:
+        if (watched := self._connections.get(context.connection)) is not None:
+            aborts = context.dialect.name == "postgresql" and isinstance(context.sqlalchemy_exception, DBAPIError)
+            watched.failed(aborts)
+
+
+def _connections_of(session: Session) -> dict[Connection, bool]:
+    """Returns the connections in the session's transaction, each with whether it was given and not checked out."""
+    transaction = session.get_transaction()
+    found = () if transaction is None else list(transaction._connections.values())
+    return {connection: not is_own for connection, _, _, is_own in found}
+
+
+class _Watched:
+    """The transaction of one connection. Its events come before the statements that they announce."""
+
+    def __init__(self) -> None:
+        self.open: dict[Write, weakref.ref[Session] | None] = {}
+        self._savepoints: list[int] = []  # only those that began after the first write
+        self._committing: list[Write] = []
+        self._undone: dict[Write, int] = {}  # what the last rollback took from sessions that had committed it
+        self._aborted = False
+
+    def begin(self, *_: Any) -> None:
+        self._committing = []
+
+    def commit(self, *_: Any) -> None:
+        if self._aborted:  # PostgreSQL rolls back instead, without an error
+            self.rollback()
+        self._committing = list(self.open)
+        for write in self._committing:
+            write.commit()
+        self.open, self._savepoints = {}, []
+
+    def rollback(self, *_: Any) -> None:
+        self._savepoints = []
+        self.rollback_savepoint()
+
+    def savepoint(self, *_: Any) -> None:
+        self._savepoints.append(next_number())
+
+    def release_savepoint(self, *_: Any) -> None:
+        del self._savepoints[-1:]
+
+    def rollback_savepoint(self, *_: Any) -> None:
+        since = self._savepoints.pop() if self._savepoints else 0
+        self._undone = {write: write.committed for write in self.open if write.number > since}
+        self._aborted = False
+        for write in self._undone:
+            write.committed = 0
+            del self.open[write]
+
+    def failed(self, aborts: bool) -> None:
+        self._aborted = aborts and not self._committing
+        for write in self._committing:
+            write.committed = 0
+
+    def session_committed(self, session: Session) -> None:
+        for write, its in self.open.items():
+            if not self._aborted and (its is None or its() is session):
+                write.commit()
+
+    def session_rolled_back(self) -> None:
+        """Restores what sessions had committed. In production a session's rollback would not have reached it."""
+        for write, committed in self._undone.items():
+            write.committed = committed
+        self._undone = {}
