@@ -53,7 +53,7 @@ def load_configured() -> None:
 
 def _application(module: ModuleType, target: str) -> object:
     """Returns the object that ``target`` names in the module, or what it returns if it is a factory."""
-    path, parenthesis, rest = target.partition("(")
+    path, parenthesis, _ = target.partition("(")
     found: Any = module
     for name in path.split("."):
         if not hasattr(found, name):
@@ -61,7 +61,7 @@ def _application(module: ModuleType, target: str) -> object:
         found = getattr(found, name)
     if not parenthesis and (not inspect.isfunction(found) or inspect.iscoroutinefunction(found)):
         return found
-    arguments, keywords = _arguments(target) if rest else ([], {})
+    arguments, keywords = _arguments(target) if parenthesis else ([], {})
     try:
         inspect.signature(found).bind(*arguments, **keywords)
     except TypeError as error:

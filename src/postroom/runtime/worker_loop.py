@@ -141,6 +141,8 @@ class OnLoop(Generic[T]):
     async def _hold(self) -> None:
         import asyncio
 
+        if self._left.cancelled():
+            raise asyncio.CancelledError
         self._task = asyncio.current_task()
         async with self._create() as value:
             self.context = copy_context()
@@ -164,6 +166,7 @@ class OnLoop(Generic[T]):
     def _result(self, future: "Future[R]") -> R:
         try:
             return self._loop.result(future)
-        finally:
-            if not future.done():  # a time limit has interrupted the wait
+        except BaseException:
+            if not self.ended.done():  # a time limit has interrupted the wait
                 self._loop.loop.call_soon_threadsafe(self._cancel)
+            raise
