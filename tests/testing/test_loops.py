@@ -103,7 +103,8 @@ async def test_adrain_runs_everything_async_on_the_callers_loop(postroom: Room) 
     for queue, payload in (("retried", 1), ("batches", 0), ("batches", 1), ("flows", 1)):
         await aqueue_json_publish(queue, payload, delay=60)
     assert (await postroom.adrain(raises=False)).buried == 1
-    expected = ("lifespan", "attempt 1", "attempt 2", "request", "batch [1]", "step", "buried")
+    await aqueue_json_request("answers", "test's request")
+    expected = ("lifespan", "attempt 1", "attempt 2", "request", "batch [1]", "step", "buried", "test's request")
     assert loops == dict.fromkeys(expected, asyncio.get_running_loop())
 
 

@@ -85,12 +85,15 @@ async def aqueue_json_request(
     import asyncio
     from concurrent.futures import Future
 
+    from postroom.runtime.worker_loop import awaited_here
+
     declared, message = _request(queue, payload, timeout, urgent, headers)
     reply: Future[Reply] = Future()
     outcome: Reply | None = None
     try:
         async with asyncio.timeout(timeout):
-            await asyncio.to_thread(_publish, declared.name, message, timeout, reply)
+            with awaited_here():
+                await asyncio.to_thread(_publish, declared.name, message, timeout, reply)
             outcome = await asyncio.wrap_future(reply)
     except NoReply:
         raise

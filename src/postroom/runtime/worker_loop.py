@@ -1,9 +1,9 @@
 """The event loop on which the application's async code runs, and how synchronous code waits for that code."""
 
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -21,6 +21,20 @@ WAKE_INTERVAL: Final = 0.05
 
 current_loop: ContextVar["WorkerLoop"] = ContextVar("postroom_loop")
 """It is set wherever workers, lifespans and functions of ``on_buried`` run."""
+awaiting: ContextVar["asyncio.AbstractEventLoop | None"] = ContextVar("postroom_awaiting", default=None)
+"""The loop of the task that awaits ``adrain`` or a request. In a test, async workers run there."""
+
+
+@contextmanager
+def awaited_here() -> Iterator[None]:
+    """Sets ``awaiting`` to the running loop, for the threads that the block starts."""
+    import asyncio
+
+    token = awaiting.set(asyncio.get_running_loop())
+    try:
+        yield
+    finally:
+        awaiting.reset(token)
 
 
 class WorkerLoop:

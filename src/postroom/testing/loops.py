@@ -6,30 +6,27 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import Context, ContextVar
+from contextvars import Context
 from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from postroom.executor.callers_loop import CallersLoop, cancel_other_tasks
 from postroom.runtime.runtime import current
-from postroom.runtime.worker_loop import WorkerLoop, current_loop
+from postroom.runtime.worker_loop import WorkerLoop, awaiting, current_loop
 from postroom.threads import into
 
 from .application import django_is_used
 
 T = TypeVar("T")
 
-awaiting: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("postroom_awaiting", default=None)
-"""The loop of the test that awaits ``adrain``."""
-
 _drains: list[None] = []  # an item for each drain that uses the lasting loop; several threads may send requests
 
 
 @contextmanager
 def loop_for_drain() -> Iterator[WorkerLoop]:
-    """Gives the loop of ``adrain``'s caller, or the one on which a test client is running the application's lifespan.
-    Otherwise it gives one that lasts for all tests, so that the connections in a global pool stay usable."""
+    """Gives the loop that awaits the drain or a request, or the one on which a test client runs the application's
+    lifespan. Otherwise it gives one that lasts for all tests, so that the connections in a global pool stay usable."""
     outer = current_loop.get(None)  # a worker has sent a request
     lasting = _lasting(os.getpid())
     others = (each.loop for each in current().registry.lifespans.values() if not lasting.owns(each.loop))

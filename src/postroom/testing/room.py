@@ -17,6 +17,7 @@ from postroom.live.token import own_audience
 from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.runtime import Runtime, current, override, swap
+from postroom.runtime.worker_loop import awaited_here
 from postroom.wire.codec import parse
 from postroom.wire.headers import RUNNER, text
 from postroom.wire.message import Message
@@ -27,7 +28,6 @@ from .drain import Drain
 from .drained import Drained
 from .fault_mode import Faults
 from .faulty_drain import FaultyDrain
-from .loops import awaiting
 from .transaction import TestTransaction
 
 P = TypeVar("P")
@@ -117,15 +117,12 @@ class Room:
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """``drain`` for async tests. Async workers and lifespans run on the caller's event loop. Other workers run on
         another thread: in Django on the one that has the test's transaction."""
-        token = awaiting.set(asyncio.get_running_loop())
-        try:
+        with awaited_here():
             if django_is_used():
                 from asgiref.sync import sync_to_async
 
                 return await sync_to_async(self.drain)(raises, timeouts=timeouts)
             return await asyncio.to_thread(self.drain, raises, timeouts=timeouts)
-        finally:
-            awaiting.reset(token)
 
     def answer(self, queue: str, identity: str) -> None:
         """Answers a request of the tested code: drains its queue now. An exception of the worker is the answer."""
