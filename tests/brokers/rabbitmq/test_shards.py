@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import closing, suppress
 
 import pika
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from postroom.brokers.rabbitmq import control, topology
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.rabbitmq.shards import Shard
 from postroom.wire.headers import KEY, LIMIT_KEY, URGENT
@@ -319,3 +321,43 @@ def test_acknowledgements_just_before_a_shard_is_given_up_count(broker: RabbitMQ
     second.subscribe_ordered(queue, 10)
     assert [each.message.id for each in second.next(queue, 2)] == [unfinished.message.id, last.id]
     second.close()
+
+
+def test_queues_without_a_leader_stop_no_others(broker: RabbitMQBroker, queue: str, rabbit_node: RabbitNode) -> None:
+    """RabbitMQ leaves them so if its only node is killed just after creating them. Once they are deleted, the
+    consumer declares them again."""
+    broker.declare(queue, keys=True)
+    publish(broker, queue)
+    cut_off, members = new_queue(), topology.members(queue)
+    parameters = pika.URLParameters(rabbit_node.url)
+    with pika.BlockingConnection(parameters) as connection:
+        channel = connection.channel()
+        channel.queue_delete(members)
+        channel.queue_declare(cut_off, durable=True, arguments=topology.main_queue(cut_off).options["arguments"])
+        channel.queue_declare(members, durable=True, arguments=QUORUM)
+        rabbit_node.kill()
+        with pytest.raises(pika.exceptions.AMQPError):
+            connection.process_data_events(10)
+    rabbit_node.start()
+    seen: set[str] = set()
+
+    def all_have_come() -> bool:
+        got = consumer.rest()
+        seen.update(each.message.id for each in got)
+        consumer.ack(got)
+        return len(seen) == len(KEYS)
+
+    def is_consumed(name: str) -> bool:
+        with pika.BlockingConnection(parameters) as connection, suppress(pika.exceptions.ChannelClosedByBroker):
+            return bool(connection.channel().queue_declare(name, passive=True).method.consumer_count)
+        return False
+
+    with closing(Consumer(broker)) as consumer:
+        consumer.subscribe(cut_off, 10)
+        consumer.subscribe_ordered(queue, 10)
+        eventually(all_have_come, "every shard has been taken from")
+        with pika.BlockingConnection(parameters) as connection:
+            for name in (cut_off, members):
+                if not is_consumed(name):
+                    connection.channel().queue_delete(name)
+        eventually(lambda: is_consumed(cut_off) and is_consumed(members), "the consumer has declared them again")

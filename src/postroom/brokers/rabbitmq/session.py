@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -15,13 +16,13 @@ from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
 from . import notices, topology, unroutable
-from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
+from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
 from .republish import Republisher
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
-from .subscription import TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
+from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
 from .suspects import SuspectNotes
 
 POLL_INTERVAL: Final = 60.0  # pauses are also polled, because a notice can be lost
@@ -48,6 +49,7 @@ class RabbitMQSession(Session):
         self._uncountable: dict[str, float] = {}  # queues that this account may not count, and when to retry
         self._subscriptions: dict[str, Subscription] = {}  # by the queue's name in RabbitMQ
         self._shares: dict[str, Share] = {}  # of queues whose events have keys
+        self._probed: set[Share] = set()  # those whose members queue is being probed
         self._limited: set[str] = set()
         self._ordered: set[str] = set()
         self._notes = SuspectNotes(connect)
@@ -306,25 +308,33 @@ class RabbitMQSession(Session):
             return  # the others are aligned after reconnecting
         try:
             if subscription.unresponsive:
-                # Subscribing to a queue without a leader makes RabbitMQ close the connection a minute later.
-                async with await self._connect(f"{self.name} probe") as probe:
-                    await Browser.on(probe, subscription.queue, 1)  # closing requeues any delivery
-                subscription.unresponsive = False
+                await self._probe(subscription.unresponsive)
+                subscription.unresponsive = ""
             subscription_connection = await self._connection_of(subscription, connection)
             if fresh and not isinstance(subscription, Shard):
                 await self._ask_paused(subscription, subscription_connection)
             await subscription.align(subscription_connection)
         except (BrokerError, SettingsError) as error:
-            subscription.unresponsive = subscription.unresponsive or isinstance(error, NoAnswer)
+            if isinstance(error, NoAnswer):
+                subscription.unresponsive = subscription.unresponsive or subscription.queue
             if not subscription.unresponsive and (not connection.alive or connection.closing):
                 return
             # This queue alone cannot be consumed, perhaps for a while.
-            self._warn_once(f"the queue {subscription.queue!r} cannot be consumed: {error}")
+            self._warn_once(
+                f"the queue {subscription.unresponsive or subscription.queue!r} cannot be consumed: {error}"
+            )
             channel = subscription.lose()
             if channel is not None and channel.open:  # RabbitMQ would go on delivering to it
                 self.taken_back(subscription, channel, str(error))
             else:
                 self._try_later(subscription)
+
+    async def _probe(self, queue: str) -> None:
+        """Raises BrokerError if the queue exists and cannot be consumed. It uses a separate connection, because
+        subscribing to a queue without a leader makes RabbitMQ close the connection, at once or a minute later."""
+        async with await self._connect(f"{self.name} probe") as probe:
+            with suppress(NotFound):  # an operator has deleted it, and it will be declared again
+                await Browser.on(probe, queue, 1)  # closing requeues any delivery
 
     async def _connection_of(self, subscription: Subscription, connection: Connection) -> Connection:
         """Returns the connection for this subscription's channel. Subscriptions may use half of a connection's
@@ -417,8 +427,24 @@ class RabbitMQSession(Session):
                     await share.rebalance(connection)
                 except BrokerError as error:
                     self._warn_once(f"the shards of {main.queue!r} cannot be shared out: {error}")
-            soon = share is not None and not share.joined
+                    if share is not None and share.unresponsive and share not in self._probed:
+                        self._probed.add(share)
+                        self._background.start(self._wait_for_members(topology.members(main.queue), share))
+            soon = share is not None and not share.joined and not share.unresponsive
             await asyncio.sleep(0.1 if soon else random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
+
+    async def _wait_for_members(self, members: str, share: Share) -> None:
+        """Lets the session join again as soon as the members queue works."""
+        for seconds in backoffs(MAX_BACKOFF):
+            await asyncio.sleep(seconds)
+            try:
+                await self._probe(members)
+            except (BrokerError, SettingsError) as error:
+                self._warn_once(f"the queue {members!r} cannot be consumed, so shards are not shared fairly: {error}")
+            else:
+                self._probed.remove(share)
+                share.unresponsive = False
+                return
 
     def _shards(self, queue: str) -> list[Shard]:
         return self._shares[queue].shards if queue in self._shares else []

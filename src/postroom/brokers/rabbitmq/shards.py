@@ -16,13 +16,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from postroom.brokers.base import Delivery
+from postroom.errors import BrokerError
 
 from . import delays, topology
 from .amqp.connection import Channel, Connection
 from .amqp.frames import Delivered
 from .declaring import probably_exists
 from .declaring import queue as declared
-from .subscription import Owner, Subscription, Tag
+from .subscription import Owner, Subscription, Tag, may_lack_leader
 
 SHARD_PREFETCH: Final = 256
 """The maximum prefetch of a shard. If this many events wait behind a retry, the shard's other keys wait too."""
@@ -204,6 +205,7 @@ class Share:
         self._prefetch = prefetch
         self._session = session
         self._membership: Channel | None = None
+        self.unresponsive = False  # the members queue has ended the connection, so the session does not join
         self.gets_delayed = False  # the delay queues can route directly to the shards
 
     @property
@@ -212,14 +214,17 @@ class Share:
         return self._membership is not None and self._membership.open
 
     async def rebalance(self, connection: Connection) -> None:
-        """Takes or gives up shards to reach this session's share. Raises BrokerError."""
+        """Takes or gives up shards to reach this session's share. While it cannot join, it takes all shards that have
+        no consumer. Raises BrokerError."""
         if self._main.wanted is None or self._main.paused is not False:
             if self._membership is not None:
                 await self._membership.close()
             return
-        if not self.joined:
-            await self._join(connection)
-        _, sessions = await self._session.count(connection, topology.members(self._main.queue))
+        sessions = 1
+        if not self.unresponsive:
+            if not self.joined:
+                await self._join(connection)
+            _, sessions = await self._session.count(connection, topology.members(self._main.queue))
         share = math.ceil(len(self.shards) / max(1, sessions))
         mine = [shard for shard in self.shards if shard.wanted is not None]
         quiet = [shard for shard in mine if not shard.received and not shard.in_hand]
@@ -252,8 +257,9 @@ class Share:
     async def _join(self, connection: Connection) -> None:
         self.gets_delayed = await topology.declare_shards(connection, self._main.queue)
         self._membership = await connection.channel()
-        await self._membership.call(
-            "basic_consume",
-            queue=topology.members(self._main.queue),
-            consumer_tag=self._session.name,
-        )
+        members = topology.members(self._main.queue)
+        try:
+            await self._membership.call("basic_consume", queue=members, consumer_tag=self._session.name)
+        except BrokerError as error:
+            self.unresponsive = may_lack_leader(error, connection)
+            raise

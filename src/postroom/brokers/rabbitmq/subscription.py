@@ -14,7 +14,7 @@ from postroom.wire import headers as h
 
 from . import messages, topology
 from .amqp import frames
-from .amqp.connection import Channel, Connection, NotPermitted
+from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
 from .amqp.frames import Delivered
 from .connecting import backoffs
 
@@ -74,7 +74,7 @@ class Subscription:
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
         self.asking = asyncio.Lock()  # keeps the checks for a pause in order
-        self.unresponsive = False  # the queue timed out, so it is probed on another connection first
+        self.unresponsive = ""  # a queue that has ended the connection, and is first probed on another one
         self._session = session
         self._void: asyncio.Future[None] | None = None
         self.attempt: asyncio.TimerHandle | None = None  # the next attempt to subscribe
@@ -191,9 +191,15 @@ class Subscription:
         return f"{self._session.name}-{self._consumers}"
 
     async def _consume_from(self, queue: str, tag: str) -> None:
-        assert self._channel is not None
+        channel = self._channel
+        assert channel is not None
         arguments = {"x-consumer-timeout": CONSUMER_TIMEOUT}
-        await self._channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
+        try:
+            await channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
+        except BrokerError as error:
+            if may_lack_leader(error, channel.connection):
+                self.unresponsive = queue
+            raise
 
     # Urgent events have their own queue. A second AMQP consumer on the same channel reads it, with the same prefetch,
     # so they still arrive when the first consumer's prefetch is full.
@@ -463,6 +469,12 @@ class Acks:
         for since in self._finished.values():
             return since + MAX_ACK_DELAY
         return None
+
+
+def may_lack_leader(error: BrokerError, connection: Connection) -> bool:
+    """Returns whether subscribing has failed as it does for a queue without a leader: RabbitMQ either does not
+    answer, or closes the whole connection."""
+    return isinstance(error, NoAnswer) or connection.crashed
 
 
 def parse_version(version: str) -> tuple[int, ...]:

@@ -40,6 +40,7 @@ class Connection:
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket) -> None:
         self.loop = loop
         self.lost: asyncio.Future[str] = loop.create_future()
+        self.crashed = False  # the broker has closed the connection because of an internal error
         self.blocked = False
         self.closing = False
         self.on_unblocked: Callable[[], None] = ignore
@@ -160,6 +161,7 @@ class Connection:
         """Closes the socket and all channels. ``code`` is the reply code, if the broker closed the connection."""
         if not self.alive:
             return
+        self.crashed = code == spec.INTERNAL_ERROR
         self.lost.set_result(f"{why} ({code})" if code else why)
         self._transport.close()
         for channel in list(self._channels.values()):
