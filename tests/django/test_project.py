@@ -122,6 +122,30 @@ def test_process_queue(migrated: Site, max_age: str) -> None:
         eventually(lambda: "see: manage.py postroom dead show invites" in (migrated.data / "log").read_text())
 
 
+@pytest.mark.parametrize("command", ["process_queue", "postroom process_queue"])
+def test_process_queue_imports_the_models_once(site: Site, command: str) -> None:
+    (site.data / "counted").mkdir()
+    (site.data / "counted" / "__init__.py").touch()
+    (site.data / "counted" / "models.py").write_text("print('imported', flush=True)")
+    site.env |= {"PYTHONPATH": f"{site.data}:{site.env.get('PYTHONPATH', '')}", "PROJECT_APPS": "counted"}
+    log = site.data / "log"
+    with site.running(sys.executable, str(PROJECT / "manage.py"), *command.split(), "--queue=visits", cwd=site.data):
+        eventually(lambda: "consuming visits" in log.read_text())
+    assert log.read_text().splitlines().count("imported") == 1
+
+
+def test_an_app_can_override_process_queue(site: Site) -> None:
+    commands = site.data / "own" / "management" / "commands"
+    commands.mkdir(parents=True)
+    (commands / "process_queue.py").write_text(
+        "from django.core.management import BaseCommand\n"
+        "class Command(BaseCommand):\n    def handle(self, **options): return 'its own'\n"
+    )
+    (site.data / "own_first.py").write_text("INSTALLED_APPS = ['own', 'postroom.django']")
+    ended = site.python("-m", "django", "process_queue", "--settings=own_first", cwd=site.data)
+    assert ended.stdout == "its own\n", ended.stderr
+
+
 def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     """``postroom`` itself would not know of the project."""
     manage = str(PROJECT / "manage.py")

@@ -14,6 +14,7 @@ from postroom.runtime.runtime import current
 
 from . import database_broker, manage
 from .inbox import Inbox
+from .management.light import become_consumer_early
 from .outbox import (
     cancel_in_transaction,
     databases,
@@ -72,6 +73,7 @@ class PostroomConfig(AppConfig):
     def __init__(self, name: str, module: ModuleType | None) -> None:
         super().__init__(name, module)
         if manage.reports_wrong_declarations() and not manage.repeats:
+            become_consumer_early()
             current().registry.collect_errors()  # before the models, because they may import queues
 
     def ready(self) -> None:
