@@ -12,6 +12,7 @@ import pytest
 
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.wire.message import Message, new_id
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
@@ -194,6 +195,14 @@ def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str
     with shop.running(sys.executable, manage, "process_queue", "--queue", "visits", *flags, cwd=shop.data):
         eventually(lambda: shop.in_outbox() == 0)
     assert shop.invited() == [f"{number}@x" for number in range(3)]
+
+
+def test_the_environment_can_name_it(shop: Shop) -> None:
+    shop.env |= {"POSTROOM_BROKER": "database", "PROJECT_BROKER": "memory://"}
+    shop.broker.publish("invites", [Message(new_id(), b"{}", {}, 1.0)], 0, 30)
+    with shop.running(sys.executable, str(PROJECT / "manage.py"), "postroom", "run", cwd=shop.data):
+        eventually(lambda: "see: manage.py postroom dead show invites" in (shop.data / "log").read_text())
+    assert "django is imported" in shop.python("-m", "postroom", "doctor", "--app", "django").stdout
 
 
 def test_cancelling_is_part_of_the_transaction(shop: Shop) -> None:

@@ -22,6 +22,9 @@ def settings_for(args: Any) -> Settings:
     if here not in sys.path and "" not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, here)
     runtime.override(app=args.app, broker=args.broker)
+    configuration = runtime.current().configuration
+    if configuration.awaits_database():
+        return Settings(app=configuration.app())  # the others are checked after the import
     current = runtime.settings()
     if current.sources["broker"] == "default" and current.app != DJANGO:
         _refuse_django_project(args.verb, current.app)

@@ -2,8 +2,7 @@
 
 import re
 
-from postroom.errors import SettingsError
-from postroom.runtime.runtime import settings
+from postroom.runtime.runtime import current
 from postroom.settings import DJANGO
 
 VERBS = {
@@ -42,13 +41,7 @@ _COMMAND = re.compile(
 
 def typed(text: str) -> str:
     """In a Django project, replaces ``postroom VERB`` by ``manage.py postroom VERB``, which knows the settings."""
-    if "postroom " not in text:
-        return text
-    try:
-        in_django = settings().app == DJANGO
-    except SettingsError:  # the message may be about this error
-        return text
-    return by_manage(text) if in_django else text
+    return by_manage(text) if "postroom " in text and current().configuration.app() == DJANGO else text
 
 
 def by_manage(text: str) -> str:

@@ -16,6 +16,7 @@ from postroom.policy.report import stranger
 from postroom.queues import registry, unused_broker
 from postroom.queues.project import packages
 from postroom.relay.sources import sources
+from postroom.runtime import runtime
 from postroom.runtime.runtime import connect, settings
 from postroom.settings import DJANGO, SETTINGS, Settings
 from postroom.url import masked
@@ -36,7 +37,7 @@ def diagnose() -> Iterator[Finding]:
     """Yields the findings of all checks. Ends early if a problem makes the remaining ones impossible."""
     yield ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
     try:
-        app = settings().app
+        app = runtime.current().configuration.app()
         if app is None:
             yield warning(
                 "application",

@@ -8,7 +8,7 @@ from types import ModuleType
 from typing import Any
 
 from postroom.errors import DeclarationError, did_you_mean
-from postroom.runtime.runtime import settings
+from postroom.runtime.runtime import current
 from postroom.settings import DJANGO
 
 _created: dict[tuple[ModuleType, str], object] = {}
@@ -46,7 +46,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
 def load_configured() -> None:
     """Imports the application that the settings name, if they name one. A factory is not called, because the web
     server or the test has called it with arguments of its own."""
-    app = settings().app
+    app = current().configuration.app()
     if app is not None:
         load(app, calls_factory=False)
 

@@ -100,11 +100,20 @@ class Configuration:
             **others,
         )
 
+    def app(self) -> str | None:
+        """Returns this one setting. Unlike ``settings``, it works before the application has named its database."""
+        app, _ = self._given("app")
+        return None if app is None else str(app)
+
+    def awaits_database(self) -> bool:
+        """Returns whether the broker is the database of an application that has not named it yet."""
+        broker, _ = self._given("broker")
+        return self.database is None and self.app() is not None and names_database(str(broker))
+
     def program(self) -> str:
         """Returns a name for this process: that of the application, or of the script if the settings name none."""
-        app, _ = self._given("app")
-        if app is not None:
-            return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0] if app == DJANGO else str(app)
+        if (app := self.app()) is not None:
+            return os.environ.get("DJANGO_SETTINGS_MODULE", DJANGO).partition(".")[0] if app == DJANGO else app
         from pathlib import Path
 
         script = Path(sys.argv[0] if sys.argv else "")
