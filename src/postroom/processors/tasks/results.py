@@ -4,6 +4,7 @@ import inspect
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import lru_cache
 from traceback import format_exception
 from typing import Any
 
@@ -11,6 +12,8 @@ from django.core.exceptions import SuspiciousOperation
 from django.db import connections, router
 from django.utils import timezone
 from django.utils.module_loading import import_string
+
+from postroom.django.database_broker import holds_the_queues
 
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult
@@ -23,11 +26,13 @@ _SAME = ("id", "backend", "enqueued_at", "started_at", "last_attempted_at", "fin
 # These run for every task. The ORM would take longer to build them than the database takes to run them.
 _CHANGING = ("status", "data", "started_at", "last_attempted_at", "finished_at", "expires_at")
 _UPDATE = f"UPDATE postroom_task_result SET {', '.join(f'{name} = %s' for name in _CHANGING)} WHERE id = %s"  # noqa: S608
+_NO_WAIT = "set_config('synchronous_commit', 'off', true)"  # this statement's commit does not wait for the disk
 _FIRST_START = (
     f"{_UPDATE} AND backend = %s AND queue_name = %s AND task = %s AND priority = %s AND data = %s"
-    " AND status = 'READY' AND started_at IS NULL"
-    " RETURNING enqueued_at, set_config('synchronous_commit', 'off', true)"
+    f" AND status = 'READY' AND started_at IS NULL RETURNING enqueued_at, {_NO_WAIT}"
 )
+
+_signature = lru_cache(1024)(inspect.signature)
 
 
 def task_at(path: str) -> Any:
@@ -42,7 +47,12 @@ def task_at(path: str) -> Any:
 def check_arguments(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raises TypeError if the task does not take them."""
     context = [None] if task.takes_context else []
-    inspect.signature(task.func).bind(*context, *args, **kwargs)
+    _signature(task.func).bind(*context, *args, **kwargs)
+
+
+def with_options(task: Any, **options: Any) -> Any:
+    """Returns ``task.using(**options)``. That validates the task again, so it is left out if nothing would change."""
+    return task if all(getattr(task, name) == value for name, value in options.items()) else task.using(**options)
 
 
 def new_result(
@@ -96,6 +106,20 @@ def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None
     ).save(force_insert=new)
 
 
+def save_success(result: "TaskResult[Any, Any]", keep: float) -> None:
+    """Stores the result of a task whose event is acknowledged next.
+
+    If the broker is this database, the statement does not wait for the disk. PostgreSQL writes its log in order, so a
+    crash or a failover that loses the result loses the acknowledgement too, and the task runs again."""
+    database = connections[router.db_for_write(StoredResult)]
+    if keep > 0 and _commits_each_statement(database) and holds_the_queues(database):
+        with database.cursor() as cursor:
+            cursor.execute(f"{_UPDATE} RETURNING {_NO_WAIT}", [*_changing(result, keep), result.id])
+            if cursor.rowcount:
+                return
+    save(result, keep)
+
+
 def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     """Stores a running result without reading its row first, and gives it the row's ``enqueued_at``. Returns False
     and stores nothing if the row is not as ``enqueue`` has left it, or the database is not PostgreSQL.
@@ -103,8 +127,7 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
     and its event is still in the queue."""
     database = connections[router.db_for_write(StoredResult)]
-    # In a transaction, the setting would apply to what the task writes too.
-    if database.vendor != "postgresql" or not database.get_autocommit():
+    if not _commits_each_statement(database):
         return False
     task = result.task
     enqueued: list[Any] = [result.id, result.backend, task.queue_name, task.module_path, task.priority]
@@ -114,6 +137,11 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     if row is not None:
         change(result, enqueued_at=row[0])
     return row is not None
+
+
+def _commits_each_statement(database: Any) -> bool:
+    """Returns whether ``_NO_WAIT`` may be used. In a transaction it would apply to what the task writes too."""
+    return bool(database.vendor == "postgresql" and database.get_autocommit())
 
 
 def _changing(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:
@@ -143,8 +171,12 @@ def _for_database(database: Any, values: list[Any]) -> list[Any]:
 def load(row: StoredResult) -> "TaskResult[Any, Any]":
     """The result in this row. Raises as ``task_at``."""
     data = json.loads(row.data)
-    task = task_at(row.task).using(
-        priority=row.priority, queue_name=row.queue_name, run_after=row.run_after, backend=row.backend
+    task = with_options(
+        task_at(row.task),
+        priority=row.priority,
+        queue_name=row.queue_name,
+        run_after=row.run_after,
+        backend=row.backend,
     )
     result = new_result(task, row.backend, data["args"], data["kwargs"], row.enqueued_at)
     change(

@@ -29,7 +29,19 @@ from .backend import OF_WORKERS
 from .calls import TaskCall
 from .models import StoredResult
 from .queues import TaskQueue, task_queues
-from .results import change, check_arguments, delete_old, error_of, load, new_result, save, save_first_start, task_at
+from .results import (
+    change,
+    check_arguments,
+    delete_old,
+    error_of,
+    load,
+    new_result,
+    save,
+    save_first_start,
+    save_success,
+    task_at,
+    with_options,
+)
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +65,7 @@ def run_task(event: TaskCall) -> None:
         _fail(result, error, meta.attempt, task_queue)
         raise
     change(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
-    save(result, task_queue.backend.keep)
+    save_success(result, task_queue.backend.keep)
     task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
@@ -97,8 +109,12 @@ def _new(event: TaskCall, meta: Event, task_queue: TaskQueue) -> "TaskResult[Any
     """Returns the result that the event describes. A task has no row if none are kept, it has expired, or another
     program published the task."""
     backend = task_queue.backend.alias
-    task = task_at(event.task).using(
-        priority=event.priority, queue_name=task_queue.name, run_after=event.run_after, backend=backend
+    task = with_options(
+        task_at(event.task),
+        priority=event.priority,
+        queue_name=task_queue.name,
+        run_after=event.run_after,
+        backend=backend,
     )
     published = datetime.fromtimestamp(meta.published, UTC if settings.USE_TZ else None)
     result = new_result(task, backend, event.args, event.kwargs, published)
