@@ -43,19 +43,19 @@ def _postroom(queues: dict[str, tuple[str, dict[str, Any]]], flags: str = "") ->
     return Contender("postroom", f"{PROCESS_QUEUE} {flags}", settings)
 
 
-def _backend(path: str, *apps: str) -> dict[str, Any]:
-    return {"INSTALLED_APPS": apps, "TASKS": {"default": {"BACKEND": path}}}
+def _backend(path: str, *apps: str, **options: Any) -> dict[str, Any]:
+    return {"INSTALLED_APPS": apps, "TASKS": {"default": {"BACKEND": path, "OPTIONS": options}}}
+
+
+_TASKS = ("postroom.processors.tasks.PostroomBackend", "postroom.django", "postroom.processors.tasks")
 
 
 OURS = {
     "loop": Contender("loop"),
     "postroom": _postroom({"orders": ("work", {})}),
     "postroom once": _postroom({"orders": ("work", {"once": True})}),
-    "postroom tasks": Contender(
-        "tasks",
-        PROCESS_QUEUE,
-        _backend("postroom.processors.tasks.PostroomBackend", "postroom.django", "postroom.processors.tasks"),
-    ),
+    "postroom tasks": Contender("tasks", PROCESS_QUEUE, _backend(*_TASKS)),
+    "postroom tasks without results": Contender("tasks", PROCESS_QUEUE, _backend(*_TASKS, keep_results=0)),
 }
 
 _POTATOQ = {"INSTALLED_APPS": ["potatoq.contrib.django"]}
