@@ -20,8 +20,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from postroom import (
     Queue,
+    Run,
     aqueue_json_publish,
     assign_queue,
+    flow,
     queue_json_publish,
 )
 from postroom.errors import SettingsError
@@ -193,4 +195,24 @@ def test_a_worker_that_leaves_its_session_open(shop: Shop, request: pytest.Fixtu
         queue_json_publish(steps, how, outbox=False)
     room.drain(raises=False)
     assert room.published(shop.jobs) == ["done"]
+    sessions.remove()
+
+
+@on_sqlite
+def test_the_event_of_a_finished_step_survives_a_later_failure(shop: Shop, request: pytest.FixtureRequest) -> None:
+    bind(sessions := scoped_session(sessionmaker(shop.engine)))
+    orders: Queue[int] = Queue("orders", int, max_attempts=1)
+
+    def announce() -> None:
+        shop.publish("announced")
+
+    @flow(orders)
+    def order(run: Run, number: int) -> None:
+        run.step(announce)
+        raise ZeroDivisionError
+
+    room = request.getfixturevalue("postroom")
+    queue_json_publish(orders, 1)
+    room.drain(raises=False)
+    assert room.published(shop.jobs) == ["announced"]
     sessions.remove()

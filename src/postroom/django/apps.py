@@ -1,6 +1,7 @@
 """The installed app. It imports ``queues`` of every app at the start, and ``workers`` where they are needed."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import TypeVar
 
@@ -58,6 +59,9 @@ class DjangoDatabase:
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         return act  # Django has no transactions in async code
+
+    def around_step(self) -> AbstractContextManager[object]:
+        return nullcontext()
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(act)()

@@ -10,47 +10,53 @@ from typing import Any, TypeVar
 from postroom.brokers.base import ConnectionTarget
 from postroom.errors import OutboxError, PostroomError
 from postroom.runtime.runtime import current
+from postroom.wire.message import Message
 
 from .after_commit import wake_after_commit
 from .dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from .row_count import row_count
-from .rows import Transaction, place_of
+from .rows import Transaction, insert, place_of
 
 T = TypeVar("T")
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
 
-def join(connection: Any, write: Callable[[Transaction], T], bind: Any = None) -> T:
-    """Calls ``write`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session. ``bind``
+def write(connection: Any, queue: str, messages: Sequence[Message], delay: float) -> None:
+    """Writes the messages so that they are published when the caller commits. Raises the errors of ``join``."""
+    join(connection, lambda transaction: insert(transaction, queue, messages, delay))
+
+
+def join(connection: Any, act: Callable[[Transaction], T], bind: Any = None) -> T:
+    """Calls ``act`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session. ``bind``
     chooses among the engines of a session. ``connection`` may also be the transaction that ``ajoin`` has passed on.
 
     Raises PostroomError for any other object, and OutboxError if the database has no outbox. Other errors of the
     driver pass through.
     """
     if isinstance(connection, Transaction):
-        return write(connection)
+        return act(connection)
     transaction = _of_sqlalchemy(connection, bind)
     if transaction is not None and transaction.is_async:
         # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
-        result: T = sys.modules["sqlalchemy.util"].await_only(_lend(transaction, _in_greenlet(transaction), write))
+        result: T = sys.modules["sqlalchemy.util"].await_only(_lend(transaction, _in_greenlet(transaction), act))
         return result
     transaction = transaction or _of_driver(connection)
     with _writing(transaction):
-        return _prepared(write, transaction)
+        return _prepared(act, transaction)
 
 
-async def ajoin(connection: Any, write: Callable[[Transaction], T]) -> T:
-    """Calls ``write`` like ``join``, but on another thread, and also takes async connections. The statements run in
+async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
+    """Calls ``act`` like ``join``, but on another thread, and also takes async connections. The statements run in
     the calling task."""
     if _is_of(connection, "asyncpg", "Connection"):
-        return await _lend(_of_async_driver(connection), partial(_on_asyncpg, connection), write)
+        return await _lend(_of_async_driver(connection), partial(_on_asyncpg, connection), act)
     if _is_of(connection, "psycopg", "AsyncConnection"):
-        return await _lend(_of_async_driver(connection), partial(_on_psycopg, connection), write)
+        return await _lend(_of_async_driver(connection), partial(_on_psycopg, connection), act)
     if _is_of(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
         connection = connection()
     if _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
-        result: T = await connection.run_sync(join, write)
+        result: T = await connection.run_sync(join, act)
         return result
     transaction = _of_sqlalchemy(connection) or _of_driver(connection)
     execute = transaction.execute
@@ -58,7 +64,7 @@ async def ajoin(connection: Any, write: Callable[[Transaction], T]) -> T:
     async def on_this_thread(statement: str, values: Sequence[Any]) -> int:
         return execute(statement, values)  # like the caller's own statements, because some drivers insist
 
-    return await _lend(transaction, on_this_thread, write)
+    return await _lend(transaction, on_this_thread, act)
 
 
 def is_async(connection: Any) -> bool:
@@ -70,22 +76,22 @@ def is_async(connection: Any) -> bool:
     )
 
 
-async def _lend(transaction: Transaction, execute: _AsyncExecute, write: Callable[[Transaction], T]) -> T:
+async def _lend(transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
     from .lending import lend  # it imports asyncio
 
     def on_thread(blocking: Callable[[str, Sequence[Any]], int]) -> T:
         transaction.execute = blocking
-        return _prepared(write, transaction)
+        return _prepared(act, transaction)
 
     with _writing(transaction):
         return await lend(execute, on_thread)
 
 
-def _prepared(write: Callable[[Transaction], T], transaction: Transaction) -> T:
+def _prepared(act: Callable[[Transaction], T], transaction: Transaction) -> T:
     transaction.broker = current().transactions
     if (database := current().database) is not None:
         database.prepare(transaction)
-    return write(transaction)
+    return act(transaction)
 
 
 @contextmanager

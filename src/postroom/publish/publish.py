@@ -351,10 +351,9 @@ def send(
     if connection is not None:
         if using is not None or not outbox:
             raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
-        from postroom.outbox.connection import join
-        from postroom.outbox.rows import insert
+        from postroom.outbox.connection import write  # only programs with an outbox need this
 
-        surrounded(queue, messages, lambda: join(connection, lambda its: insert(its, queue, messages, delay)))
+        surrounded(queue, messages, partial(write, connection, queue, messages, delay))
     elif outbox and (database := current().configuration.database) is not None:
         database.publish(queue, messages, delay, using)
     elif using is not None:
@@ -387,7 +386,7 @@ def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float
     target.publish(queue, messages, delay, seconds)
 
 
-def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], object]) -> None:
+def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
     """Calls ``send`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has added a
     header that no broker would carry."""
     extensions = current().extensions.select(Extension.around_publish)

@@ -5,6 +5,7 @@ results.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 from postroom.brokers.base import ResultsTable
@@ -52,6 +53,10 @@ class ApplicationDatabase(Protocol):
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         """Returns a function that calls ``act`` on any thread as part of the calling task's transaction."""
+
+    def around_step(self) -> AbstractContextManager[object]:
+        """Returns a context manager for a step of a flow. At its end no event of the step waits any longer, unless
+        its transaction has uncommitted changes."""
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async worker, on a thread where it may use the databases."""

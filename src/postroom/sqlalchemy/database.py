@@ -4,6 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -111,6 +112,9 @@ class SQLAlchemyDatabase:
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         return partial(_among, tuple(self._candidates()), act)
+
+    def around_step(self) -> AbstractContextManager[object]:
+        return scopes.blocking_scope()
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(act)

@@ -6,13 +6,15 @@ two cases. If it has changed nothing, the events depend on nothing, and are publ
 with the changes, and a warning names them.
 """
 
+import asyncio
 import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -170,6 +172,11 @@ def release_unchanged() -> None:
     for use in list(_held):
         if use.committed and not (has_changes(use) or use.managed) and (publish := ended(use)) is not None:
             publish()
+
+
+def in_thread(publish: Callable[[], None]) -> Awaitable[None]:
+    """Starts to publish on another thread, which goes on if the task is cancelled."""
+    return asyncio.shield(asyncio.get_running_loop().run_in_executor(None, copy_context().run, publish))
 
 
 def is_holding(use: Use) -> bool:

@@ -1,6 +1,5 @@
 """Gives each request and each run of a worker a ``Scope``, at whose end no session keeps its events waiting."""
 
-import asyncio
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator
@@ -40,19 +39,26 @@ def around_worker(handler: Handler) -> Handler:
     """Returns a handler that runs in a scope, and ignores the sessions of its caller."""
 
     def run(attempt: Attempt) -> Any:
-        scope = Scope()
-        try:
-            with sessions.among(None), _entered(scope):
-                return handler(attempt)
-        finally:
-            for publish in held.scope_ended(scope):
-                publish()
+        with sessions.among(None), blocking_scope():
+            return handler(attempt)
 
     async def run_async(attempt: Attempt) -> Any:
         with sessions.among(None):
             return await _in_scope(lambda: handler(attempt))
 
     return run_async if inspect.iscoroutinefunction(handler) else run
+
+
+@contextmanager
+def blocking_scope() -> Iterator[None]:
+    """Surrounds a worker or a step. If a session outlives it and holds events, its end waits for the broker."""
+    scope = Scope()
+    try:
+        with _entered(scope):
+            yield
+    finally:
+        for publish in held.scope_ended(scope):
+            publish()
 
 
 @contextmanager
@@ -73,8 +79,8 @@ async def _in_scope(run: Callable[[], Awaitable[Any]]) -> Any:
         with _entered(scope):
             return await run()
     finally:
-        for publish in held.scope_ended(scope):
-            await asyncio.to_thread(publish)
+        for publishing in [held.in_thread(publish) for publish in held.scope_ended(scope)]:
+            await publishing
 
 
 class _Middleware:

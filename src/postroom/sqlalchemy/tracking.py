@@ -104,8 +104,8 @@ def _close(session: Session, close: Callable[[], None]) -> None:
 
 def _call(blocking: Callable[[], None] | None) -> None:
     if blocking is not None:
-        if asyncio._get_running_loop() is not None and in_greenlet():
-            await_only(asyncio.to_thread(blocking))
+        if asyncio._get_running_loop() is not None and "greenlet" in sys.modules and in_greenlet():
+            await_only(held.in_thread(blocking))
         else:
             blocking()
 

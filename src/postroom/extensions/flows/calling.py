@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -40,9 +40,11 @@ def idempotency_key() -> str:
 
 @contextmanager
 def idempotent(key: str) -> Iterator[None]:
-    token = _key.set(key)
+    """Surrounds the call of a step's function."""
+    token, database = _key.set(key), current().database
     try:
-        yield
+        with nullcontext() if database is None else database.around_step():
+            yield
     finally:
         _key.reset(token)
 
