@@ -169,25 +169,27 @@ def test_a_signal_handler_interrupts_a_commit_anywhere(
 
     def commit_amid_signals() -> None:
         its, session = BackgroundRelay(lambda name: opened(database)), database.connect()
-        interrupted = 0
+        interrupted, may_raise = 0, False
 
         def interrupt(_signal: int, _frame: FrameType | None) -> None:
             nonlocal interrupted
             interrupted += 1
             its.put("shop", "jobs")
             its.settle("jobs", PATIENCE)
-            raise Interrupted
+            if may_raise:  # otherwise the signal has come too late, and nothing would catch it
+                raise Interrupted
 
         signal.signal(signal.SIGALRM, interrupt)
         while interrupted < 300:
             write(session, "jobs", [Message(new_id(), b"1", {}, time.time())], 0)
             session.commit()
             with contextlib.suppress(Interrupted):
+                may_raise = True
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3))
                 its.put("shop", "jobs")
                 its.settle("jobs", PATIENCE)
-            with contextlib.suppress(Interrupted):
-                signal.setitimer(signal.ITIMER_REAL, 0)
+                may_raise = False
+            signal.setitimer(signal.ITIMER_REAL, 0)
         its.put("shop", "jobs")
         its.settle("jobs", PATIENCE)
         assert outbox_is_empty(session)
