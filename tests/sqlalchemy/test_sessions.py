@@ -16,7 +16,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from postroom import acancel_event, aqueue_json_publish, cancel_event
+from postroom import acancel_event, aqueue_json_publish, cancel_event, configure
 from postroom.runtime import runtime
 from postroom.sqlalchemy import bind
 from testbed.database import Database
@@ -252,4 +252,16 @@ def test_an_async_session_that_is_closed_without_a_commit(shop: Shop) -> None:
         await sessions.remove()
 
     asyncio.run(main())
+    assert shop.arrived() == ["read"]
+
+
+@on_sqlite
+def test_what_a_closed_session_cannot_publish_waits_in_the_outbox(shop: Shop) -> None:
+    bind(shop.engine)
+    configure(broker="no broker")
+    with Session(shop.engine):
+        shop.publish("read")
+    with Session(shop.engine) as session:
+        assert session.scalar(text("SELECT count(*) FROM postroom_outbox")) == 1
+    shop.use_outbox()
     assert shop.arrived() == ["read"]

@@ -1,7 +1,7 @@
 """Publishes and cancels at once, but after what this process has committed to an outbox for the same queue."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from postroom.errors import BrokerError, NotPublished
 from postroom.publish.publish import publish_now
@@ -11,8 +11,10 @@ from postroom.wire.message import Message
 from . import background_relay
 
 
-def publish_in_order(queue: str, messages: Sequence[Message], delay: float) -> None:
-    """Publishes as ``publish_now`` does. Raises NotPublished if earlier events remain in the outbox."""
+def publish_in_order(
+    queue: str, messages: Sequence[Message], delay: float, publish: Callable[..., None] = publish_now
+) -> None:
+    """Calls ``publish_now``, or ``deliver``. Raises NotPublished if earlier events remain in the outbox."""
     began = time.monotonic()
     if not background_relay.of_process.settle(queue, publish_timeout()):
         raise NotPublished(
@@ -20,7 +22,7 @@ def publish_in_order(queue: str, messages: Sequence[Message], delay: float) -> N
             f"be published within {publish_timeout():g} s; publish in a transaction, and it waits with them",
             [message.id for message in messages],
         )
-    publish_now(queue, messages, delay, time.monotonic() - began)
+    publish(queue, messages, delay, time.monotonic() - began)
 
 
 def cancel_in_order(queue: str, event_id: str, running: bool) -> bool | None:

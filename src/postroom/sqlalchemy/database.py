@@ -88,9 +88,8 @@ class SQLAlchemyDatabase:
             publish_in_order(queue, messages, delay)
         elif messages:
             write = partial(insert, queue=queue, messages=messages, delay=delay)
-            event = held.Held(
-                described(queue, messages), write, partial(deliver, queue, messages, delay), self.binding
-            )
+            at_once = partial(publish_in_order, queue, messages, delay, deliver)
+            event = held.Held(described(queue, messages), write, at_once, self.binding)
             surrounded(queue, messages, partial(held.hold, uses, event))
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:

@@ -197,21 +197,28 @@ def _publisher(events: list[Held]) -> Callable[[], None] | None:
 
 
 def _publish(events: list[Held]) -> None:
-    """Publishes in a transaction of their own, which needs no broker, or else at once. Raises PostroomError."""
-    binding = events[0].binding
-    if current().test_relay is None and threading.main_thread().is_alive():
-        with suppress(PostroomError, SQLAlchemyError):  # the error of the second way is raised
-            if not binding.is_in_memory:
-                with binding.blocking_engine.begin() as connection:
-                    join(connection, lambda transaction: [held.write(transaction) for held in events])
-                return
+    """Publishes at once, or through the outbox if the broker is unavailable. Raises PostroomError if both fail."""
+    # The outbox comes second, because it takes a connection from a pool that requests like this one may have emptied.
     for done, held in enumerate(events):
         try:
             held.at_once()
         except PostroomError as error:
+            if _write_apart(events[done:]):
+                return
             for lost in events[done:]:
                 log.error("%s may be lost, because it could not be published after its session: %s", lost.name, error)
             raise
+
+
+def _write_apart(events: list[Held]) -> bool:
+    """Writes the events in a transaction of their own. Returns whether it has committed."""
+    binding = events[0].binding
+    with suppress(PostroomError, SQLAlchemyError):  # the broker's error is raised instead
+        if not binding.is_in_memory:
+            with binding.blocking_engine.begin() as connection:
+                join(connection, lambda transaction: [held.write(transaction) for held in events])
+            return True
+    return False
 
 
 def _when_collected(use: Use) -> None:

@@ -16,6 +16,8 @@ from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.util import await_only
 from sqlalchemy.util.concurrency import in_greenlet
 
+from postroom.outbox.after_commit import wake_now
+
 from . import held
 from .sessions import known_use, note, scope
 
@@ -155,4 +157,5 @@ def _after_transaction(session: Session, transaction: SessionTransaction) -> Non
             use.committing = False
             if is_committed:
                 use.changed, use.committed, use.committed_in = False, True, scope.get()
+                wake_now(session)  # so that the remaining events do not overtake those in the outbox
                 _call(held.committed(use))
