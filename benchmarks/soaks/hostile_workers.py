@@ -23,9 +23,10 @@ QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches
 REFUSED = "workers need real threads, and gevent's monkey.patch_all() has replaced them"
 SLOW = ("stopped process", "never returns")
 LONGEST = 600.0  # seconds
+THREADS, BATCH_SIZE = 4, 50  # the latter as benchmarks.apps.hostile declares it
 PLACEMENTS = {
     "own_pools": (),
-    "shared_threads": ("--processes", "2", "--threads", "4"),
+    "shared_threads": ("--processes", "2", "--threads", str(THREADS)),
     "shared_processes": ("--processes", "3"),
 }
 """The options of ``process_queue`` with which the soak runs, one after the other."""
@@ -57,7 +58,7 @@ def _soak(here: Scene, flags: tuple[str, ...], short: bool, result: Result) -> N
         consumers.append(here.consumer("hostile", "--grace", "1", *flags, HOSTILE_LOOP="uvloop"))
     patched = here.consumer("hostile", *flags, HOSTILE_PATCH="1")
     end = time.monotonic() + (PATIENCE if short else LONGEST)
-    while time.monotonic() < end and not until(lambda: _settled(here, broker, good | bad.keys()), 10):
+    while time.monotonic() < end and not until(lambda: _settled(here, broker, good.keys() | bad.keys()), 10):
         progress(f"{len(set(here.effects()))} events done, {len(_dead(broker))} dead")
     statuses = here.stop(consumers)
     done = Counter(here.effects())
@@ -66,14 +67,17 @@ def _soak(here: Scene, flags: tuple[str, ...], short: bool, result: Result) -> N
     log = here.log()
     deaths = log.count("another is started") + log.count("run alone")
     unsettled = [what for event, what in bad.items() if event not in done and not dead.get(event)]
-    again = sum(done[event] - 1 for event in good if event in done)
+    again = Counter(queue for event, queue in good.items() for _ in range(done[event] - 1))
     result.note(good=len(good), bad=len(bad), bad_done=len(bad.keys() & done.keys()), executors_died=deaths)
     result.note(bad_dead=dict(Counter(bad[event] for event in dead if event in bad)))
     result.at_most("left_in_queues", _waiting(broker), 0)
-    result.at_most("good_not_done", len(good - done.keys()), 0)
-    result.at_most("good_buried", len(good & dead.keys()), 0)
-    # Those in hand as an executor died between their effect and their outcome.
-    result.at_most("good_done_again", again, deaths)
+    result.at_most("good_not_done", len(good.keys() - done.keys()), 0)
+    result.at_most("good_buried", len(good.keys() & dead.keys()), 0)
+    # Those in hand as an executor died between their effect and their outcome. If its threads are shared, that
+    # can be a whole batch, and one event on each thread and on the loop.
+    if "--threads" in flags:
+        result.at_most("good_in_batches_done_again", again.pop("hostile-batches", 0), deaths * BATCH_SIZE)
+    result.at_most("good_done_again", again.total(), deaths * (THREADS + 1 if "--threads" in flags else 1))
     result.at_most("bad_without_an_end", len(unsettled), 0)
     result.at_least("gevent_refused", float(refused and REFUSED in log), 1)
     result.at_most("bad_exits", sum(status != 0 for status in statuses), 0)
@@ -81,8 +85,8 @@ def _soak(here: Scene, flags: tuple[str, ...], short: bool, result: Result) -> N
         progress(f"without an end: {unsettled}\n{log[-6000:]}")
 
 
-def _publish(broker: Broker, short: bool) -> tuple[set[str], dict[str, str]]:
-    """The ids of the good events, and what each bad one does."""
+def _publish(broker: Broker, short: bool) -> tuple[dict[str, str], dict[str, str]]:
+    """The queue of each good event and what each bad one does, by their ids."""
     from benchmarks.apps.hostile import ANYWHERE, ON_THE_LOOP, ONCE
 
     chance = random.Random(7)
@@ -96,7 +100,7 @@ def _publish(broker: Broker, short: bool) -> tuple[set[str], dict[str, str]]:
     events = [event for event in events if event[0] != "hostile-batches" or "fork" not in event[1]]
     events += [("hostile-tasks", what) for what in ON_THE_LOOP] * (1 if short else 5)
     chance.shuffle(events)
-    good, bad = set(), {}
+    good, bad = {}, {}
     for queue in QUEUES:
         messages = []
         for its, what in events:
@@ -104,7 +108,7 @@ def _publish(broker: Broker, short: bool) -> tuple[set[str], dict[str, str]]:
                 message = Message(new_id(), b'{"do":"%s"}' % what.encode(), {}, time.time())
                 messages.append(message)
                 if what == "good":
-                    good.add(message.id)
+                    good[message.id] = queue
                 else:
                     bad[message.id] = what
         broker.publish(queue, messages, 0, PATIENCE)
