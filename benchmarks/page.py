@@ -26,6 +26,7 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
         "Postroom": ("orm/postroom/rate", PER_SECOND),
         "Postroom with `once=True`": ("orm/postroom once/rate", PER_SECOND),
         "Postroom as the backend of Django's tasks, with results": ("orm/postroom tasks/rate", PER_SECOND),
+        "the same, without results, as in Celery": ("orm/postroom tasks without results/rate", PER_SECOND),
         **{
             f"{peer}{how}": (f"orm/{peer.lower()}{name}/rate", PER_SECOND)
             for peer in ("Celery", "potatoq", "Procrastinate", "django-tasks-db")

@@ -172,7 +172,7 @@ def _waiting(result: Result, project: Project, stack: ExitStack, peers: list[str
 def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
     queues = {f"queue{number}": ("occupy", {}) for number in range(QUEUES)}
     managed = _postroom(queues, f"--processes {PROCESSES}")
-    # Celery's own command is compared with ours. Django's imports the project once more, before the consumer starts.
+    # Celery's own command is compared with ours. With Django's, the first process also imports the settings.
     own = f"postroom process_queue --app django --all --processes {PROCESSES}"
     contenders = {"postroom": Contender("postroom", own, managed.settings), "postroom by manage.py": managed}
     if "celery" in peers:
