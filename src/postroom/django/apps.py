@@ -3,13 +3,14 @@
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import AppConfig, apps
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
+from postroom.errors import DeclarationError
 from postroom.queues.discovery import load_submodule
 from postroom.runtime.runtime import current
 
@@ -65,6 +66,9 @@ class DjangoDatabase:
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(act)()
+
+    def bridge(self, what: str) -> NoReturn:
+        raise DeclarationError(f"{what} cannot run once, because Django has no async transactions: make it a plain def")
 
 
 class PostroomConfig(AppConfig):

@@ -9,8 +9,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
-from postroom.extensions.inbox.inbox import TABLE, SQLInbox
-from postroom.outbox.dialect import NOW, Dialect
+from postroom.extensions.inbox.inbox import SQLInbox
+from postroom.outbox.dialect import INBOX, NOW, Dialect
 from postroom.outbox.row_count import row_count
 
 from .connections import close_or_warn
@@ -48,8 +48,8 @@ class Inbox(SQLInbox):
         idle = database.connection is None
         try:
             with database.cursor() as cursor:
-                up_to_date = TABLE in database.introspection.table_names(cursor) and "run" in {
-                    column.name for column in database.introspection.get_table_description(cursor, TABLE)
+                up_to_date = INBOX in database.introspection.table_names(cursor) and "run" in {
+                    column.name for column in database.introspection.get_table_description(cursor, INBOX)
                 }
             if idle:  # this thread may never consume
                 database.close()
@@ -61,15 +61,16 @@ class Inbox(SQLInbox):
         if not up_to_date:
             raise PostroomError(
                 f"queue {self._named!r} does something once, and database {self._alias!r} has no up-to-date table "
-                f"{TABLE}: run manage.py migrate --database {self._alias}"
+                f"{INBOX}: run manage.py migrate --database {self._alias}"
             )
 
     def _in_transaction(self, act: Callable[[Execute], T]) -> T:
         with transaction.atomic(self._alias):
             return act(partial(execute, connections[self._alias]))
 
-    def _prepare_commit(self) -> bool:
-        return not connections[self._alias].needs_rollback
+    def _prepare_commit(self) -> None:
+        if connections[self._alias].needs_rollback:
+            raise self._rolled_back()
 
     def _rolled_back(self) -> Exception:
         return transaction.TransactionManagementError(

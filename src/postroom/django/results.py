@@ -6,8 +6,8 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.application_table import TABLE, translated
-from postroom.outbox.dialect import Dialect
+from postroom.extensions.results.application_table import translated
+from postroom.outbox.dialect import RESULTS, Dialect
 
 from .inbox import execute
 
@@ -26,7 +26,7 @@ class DjangoResults:
         except DatabaseError as error:
             if Dialect(database.vendor, error=DatabaseError).is_missing_table(error):
                 raise PostroomError(
-                    f"database {self._alias!r} has no table {TABLE} for what flows remember: "
+                    f"database {self._alias!r} has no table {RESULTS} for what flows remember: "
                     f"`manage.py migrate --database {self._alias}` makes it"
                 ) from error
             if database.in_atomic_block:

@@ -3,16 +3,17 @@ already."""
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec import structs
 
-from postroom.errors import DeclarationError, PostroomError, Unsupported
+from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
 from postroom.queues import registry
 from postroom.queues.signals import Drop, Retry
 from postroom.runtime.attempt import Attempt, running
-from postroom.runtime.database import Inbox
+from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.wire import headers as h
@@ -30,23 +31,27 @@ class Once(Extension):
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the application has no database for the records, or one that cannot serve an
         async worker."""
-        is_django = type(_inbox(queue)).__module__.startswith("postroom.django")
-        if is_django and registry.assignments()[queue].kind.is_async:
-            raise DeclarationError(
-                f"queue {queue!r}: an async worker cannot be once=True, as Django has no async transactions; "
-                "use a plain function"
-            )
+        with suppress(SettingsError):  # the application may create its engine when it starts
+            _bridge(queue)
+            _inbox(queue)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
-        self.check(queue)
+        bridge = _bridge(queue)
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
+        blocking: Handler = handler if bridge is None else lambda attempt: bridge.wait(handler(attempt))
 
         def run_once(attempt: Attempt) -> Any:
-            return inbox.recording([event.id for event in attempt.events], partial(_run_new, handler, attempt))
+            return inbox.recording([event.id for event in attempt.events], partial(_run_new, blocking, attempt))
 
-        return run_once
+        if bridge is None:
+            return run_once
+
+        async def run_once_async(attempt: Attempt) -> Any:
+            return await bridge.run(partial(run_once, attempt))
+
+        return run_once_async
 
     def admit(self, queue: str, message: Message) -> None:
         """Refuses a request, whose second delivery would get no reply, and carries out a cancellation."""
@@ -87,13 +92,22 @@ class Once(Extension):
 
 
 def _inbox(queue: str) -> Inbox:
+    return _database(queue).inbox(queue, registry.assignments()[queue].options.using)
+
+
+def _bridge(queue: str) -> Bridge | None:
+    is_async = registry.assignments()[queue].kind.is_async
+    return _database(queue).bridge(f"the async worker of queue {queue!r}") if is_async else None
+
+
+def _database(queue: str) -> ApplicationDatabase:
     database = current().database
     if database is None:
         raise DeclarationError(
-            f"queue {queue!r} has a worker declared once=True, which needs Django's transactions: run it in a Django "
-            "project that has postroom.django installed, or remove once=True and make consume idempotent"
+            f"queue {queue!r} has a worker declared once=True, which needs the application's database: {HOW_TO_GIVE}, "
+            "or remove once=True and make the worker idempotent"
         )
-    return database.inbox(queue, registry.assignments()[queue].options.using)
+    return database
 
 
 def _run_new(handler: Handler, attempt: Attempt, new: list[int]) -> Any:

@@ -6,12 +6,15 @@ results.
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from postroom.brokers.base import ResultsTable
 from postroom.wire.message import Message
 
 T = TypeVar("T")
+
+HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app postroom.django"
+"""The advice in errors of features that need the application's database."""
 
 
 class Inbox(Protocol):
@@ -30,6 +33,16 @@ class Inbox(Protocol):
     def tidy(self) -> None:
         """Deletes some expired records if a cleanup is due, which can take a moment. Does nothing in a
         transaction."""
+
+
+class Bridge(Protocol):
+    """Lets an inbox and a table of results, which have blocking methods, work on the running event loop."""
+
+    def run(self, act: Callable[[], T], /) -> Awaitable[T]:
+        """Calls ``act`` in the current task. The loop goes on whenever ``act`` waits for the database."""
+
+    def wait(self, awaitable: Awaitable[T], /) -> T:
+        """Awaits something from within ``act``."""
 
 
 class ApplicationDatabase(Protocol):
@@ -78,6 +91,9 @@ class ApplicationDatabase(Protocol):
 
     def inbox(self, queue: str, using: str | None) -> Inbox:
         """Returns the inbox of a queue, without connecting. Raises DeclarationError."""
+
+    def bridge(self, what: str) -> Bridge:
+        """Raises DeclarationError if ``what``, an async worker or step, can have no transaction."""
 
     def results(self, using: str | None) -> ResultsTable:
         """Returns the table ``results``. Its statements take part in the open transaction, if there is one."""

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
+from sqlalchemy import util
 from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
@@ -18,14 +19,16 @@ from postroom.outbox.rows import Transaction, described, described_cancellation,
 from postroom.publish.publish import deliver, surrounded
 from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source
-from postroom.runtime.database import Inbox
+from postroom.runtime.database import Bridge, Inbox
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
 from . import held, scopes, sessions
 from .binding import Binding
+from .inbox import SQLAlchemyInbox
 from .outbox import Outbox
+from .results import SQLAlchemyResults
 from .tracking import track_sessions
 
 T = TypeVar("T")
@@ -145,10 +148,30 @@ class SQLAlchemyDatabase:
         return url.set(drivername="postgresql").render_as_string(hide_password=False), False
 
     def inbox(self, queue: str, using: str | None) -> Inbox:
-        raise DeclarationError(f"queue {queue!r}: once=True does not work with SQLAlchemy yet")
+        if using is not None:
+            raise DeclarationError(
+                f"queue {queue!r}: using={using!r} names a database of Django's; leave it out, and the bound database "
+                "is used"
+            )
+        return SQLAlchemyInbox(queue, self.binding)
+
+    def bridge(self, what: str) -> Bridge:
+        if self.binding.async_engine is None:
+            raise DeclarationError(
+                f"{what} cannot run once, because no async engine is bound: pass one to postroom.sqlalchemy.bind(), "
+                "or make it a plain def"
+            )
+        return _Greenlets()
 
     def results(self, using: str | None) -> ResultsTable:
-        raise DeclarationError("results cannot be kept with SQLAlchemy yet")
+        return SQLAlchemyResults(self.binding)
+
+
+class _Greenlets:
+    """Implements ``runtime.database.Bridge`` as SQLAlchemy implements its async API."""
+
+    run = staticmethod(util.greenlet_spawn)
+    wait = staticmethod(getattr(util, "await_", None) or util.await_only)  # version 2.0 has only the second
 
 
 def _among(uses: tuple[sessions.Use, ...], act: Callable[[], T]) -> T:

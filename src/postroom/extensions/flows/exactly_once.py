@@ -1,14 +1,17 @@
 """Steps that run in a transaction of the application's database, which also stores their result."""
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
+from typing import Any
 
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
-from postroom.runtime.database import ApplicationDatabase, Inbox
+from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
 from postroom.runtime.runtime import current
 
+from .calling import call_in_thread
+from .functions import check, is_async, name_of
 from .history import ONCE
 from .step_key import StepKey
 
@@ -20,12 +23,7 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
     """Calls ``act`` in a transaction of the application's database that also stores its result, unless a result is
     stored already, and returns that result. ``unique`` identifies the step within its flow. ``is_old``: an earlier
     version may have run the step, and stored the result under the step's name."""
-    database = current().database
-    if database is None:
-        raise DeclarationError(
-            f"step {key.step!r} cannot be done once, because that needs Django's transactions: use run.step, "
-            "and make the function idempotent"
-        )
+    database = _database(key.step)
     stored, inbox = Results(database.results(using), key.queue), inbox_of(database, key.queue, using)
     if is_old and (row := stored.one(key.flow, key.step, key.item)) is not None:
         return row.body, ""
@@ -44,6 +42,37 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
         raise PostroomError(f"step {key.step!r} of flow {key.flow} has run, and its result is deleted already")
     inbox.tidy()
     return row.body, row.source
+
+
+async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act: "partial[Any]") -> Encoded:
+    """Calls ``run``, which calls ``in_transaction``, with a blocking form of a step of an async flow. A plain function
+    runs in a thread, and an async one on the event loop."""
+    if not is_async(act.func):
+        return await call_in_thread(partial(run, act))
+    bridge = _bridge(act.func)
+    return await bridge.run(partial(run, lambda: bridge.wait(act())))
+
+
+def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> None:
+    """Raises DeclarationError if the function cannot be called as a step, or not ``once``."""
+    inner = function.func if isinstance(function, partial) else function
+    if once and callable(inner) and is_async(inner):
+        _bridge(inner)
+    check(function, may_be_async)
+
+
+def _bridge(function: Callable[..., Any]) -> Bridge:
+    return _database(name_of(function)).bridge(name_of(function))
+
+
+def _database(step: str) -> ApplicationDatabase:
+    database = current().database
+    if database is None:
+        raise DeclarationError(
+            f"step {step!r} cannot be done once, because that needs the application's database: {HOW_TO_GIVE}, or "
+            "use run.step and make the function idempotent"
+        )
+    return database
 
 
 def has_committed(using: str | None, key: StepKey, unique: str) -> bool:

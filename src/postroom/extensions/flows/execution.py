@@ -24,10 +24,10 @@ from postroom.wire.message import Message, new_id
 from postroom.wire.reply import WrongReply
 
 from .definition import Definition, StepOptions
-from .exactly_once import Encoded, has_committed, in_transaction
+from .exactly_once import Encoded, check_step, has_committed, in_transaction
 from .failure import Failure, failure_of, is_last
 from .fingerprint import Source, details_in, source_in
-from .functions import check, name_of, result_type
+from .functions import name_of, result_type
 from .journal import Journal, LeaveFunction
 from .record import WAIT, Suspension, Taken, taken_in
 from .signals import check_name
@@ -153,7 +153,7 @@ class Execution:
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], options: StepOptions, once: bool
     ) -> Step:
         """Returns a step with its checkpoint, if it has one. It does no I/O."""
-        check(function, self.definition.is_async, once)
+        check_step(function, self.definition.is_async, once)
         self.journal.has_transactions |= once
         inner, arguments = function, (args, kwargs)
         if isinstance(function, partial):

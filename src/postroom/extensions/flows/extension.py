@@ -13,6 +13,7 @@ from postroom.queues import registry
 from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import CancelRequest, Extension, Handler
+from postroom.runtime.runtime import current
 from postroom.threads import apart
 from postroom.wire import headers as h
 from postroom.wire.message import Message
@@ -29,6 +30,12 @@ STORE_TIMEOUT: Final = 30.0
 
 class Flows(Extension):
     """The extension for the queue of a flow, and for any event that is a step of one."""
+
+    def check(self, queue: str) -> None:
+        """Raises DeclarationError if the flow names a database that the application does not have."""
+        using = getattr(registry.assignments()[queue].target, "using", None)
+        if using is not None and (database := current().database) is not None:
+            database.inbox(queue, using)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Raises PostroomError if there is no table for checkpoints, so that no flow begins."""
@@ -104,7 +111,7 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
 
 
 def _off_the_loop(act: Callable[[], Any]) -> Any:
-    """Calls ``act`` on another thread if an event loop runs on this one, where Django allows no database access."""
+    """Calls ``act`` on another thread if an event loop runs on this one, which the database must not block."""
     import asyncio
 
     return act() if asyncio._get_running_loop() is None else apart(act, "postroom-step", STORE_TIMEOUT)

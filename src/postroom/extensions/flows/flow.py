@@ -81,7 +81,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         worker: Any = consume_async if is_async else consume
         for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
             setattr(worker, attribute, getattr(target, attribute))
-        worker.__annotations__, worker.function = {"event": payload}, target
+        worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)

@@ -118,11 +118,11 @@ def _found(path: str) -> Any:
         return None
 
 
-def check(function: object, may_be_async: bool, once: bool) -> None:
+def check(function: object, may_be_async: bool) -> None:
     """Raises DeclarationError if the object cannot be called as a step."""
     if isinstance(function, partial):
         function = function.func
-    if callable(function) and ((may_be_async and not once) or not is_async(function)):
+    if callable(function) and (may_be_async or not is_async(function)):
         return
     name = getattr(function, "__qualname__", None) or f"{function!r:.80}"
     if not callable(function):
@@ -131,10 +131,6 @@ def check(function: object, may_be_async: bool, once: bool) -> None:
         raise DeclarationError(
             f"a step is a function, and this is {name}. Give the function itself, and not what it returns: "
             "run.step(charge, order), or run.all(partial(charge, order))"
-        )
-    if once:
-        raise DeclarationError(
-            f"{name} cannot run once, because Django has no async transactions: make it a plain def"
         )
     raise DeclarationError(f"{name} is async, so it can only be a step of an async flow: write async def there too")
 

@@ -14,6 +14,7 @@ from postroom.runtime.attempt import current_attempt
 from . import steps
 from .calling import call_in_thread, call_step, idempotent
 from .definition import StepOptions
+from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
 from .failure import FAILURES
 from .functions import is_async
@@ -99,8 +100,9 @@ class Run(_Operations):
         return self._inline(function, args, kwargs, once=False)
 
     def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Runs a step in a transaction of Django's database that also stores its result. So the function's writes
-        to that database, and its publishes, take effect exactly once, even if the process is killed."""
+        """Runs a step in a transaction of the application's database that also stores its result. So the
+        function's writes to that database, and its publishes, take effect exactly once, even if the process is
+        killed. With SQLAlchemy, the function gets its session from ``postroom.sqlalchemy.current_session()``."""
         result: T = self._inline(function, args, kwargs, once=True)
         return result
 
@@ -212,10 +214,14 @@ class AsyncRun(_Operations):
             return (await self.each(function, self._payload(function, args, kwargs)))[0]
         return await self._inline(function, args, kwargs, once=False)
 
-    async def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """See ``Run.once``. The function must not be async, because Django has no async transactions."""
-        result: T = await self._inline(function, args, kwargs, once=True)
-        return result
+    @overload
+    async def once(self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def once(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def once(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """See ``Run.once``. An async function needs an async engine of SQLAlchemy, and gets its session from
+        ``postroom.sqlalchemy.current_async_session()``. Django has no async transactions."""
+        return await self._inline(function, args, kwargs, once=True)
 
     async def _inline(
         self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], once: bool
@@ -243,7 +249,7 @@ class AsyncRun(_Operations):
 
         async def call() -> tuple[bytes, str]:
             if once:
-                return await call_in_thread(partial(execution.run_once, step, act))
+                return await in_async_transaction(partial(execution.run_once, step), act)
             value = act() if is_async(act.func) else await call_in_thread(act)
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)

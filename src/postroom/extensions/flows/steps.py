@@ -28,11 +28,10 @@ from postroom.wire.reply import WrongReply
 
 from .calling import call_in_thread, call_step, idempotent
 from .definition import Definition, StepOptions
-from .exactly_once import Encoded, in_transaction
+from .exactly_once import Encoded, check_step, in_async_transaction, in_transaction
 from .failure import FAILURES, Failure, failure_of, is_last
 from .functions import (
     as_json,
-    check,
     function_at,
     is_async,
     location_of,
@@ -115,7 +114,7 @@ def of_function(
     definition: Definition, function: Callable[..., Any], values: list[Any], once: bool, options: StepOptions
 ) -> Items:
     """Returns a step that calls a function with each value."""
-    check(function, definition.is_async, once)
+    check_step(function, definition.is_async, once)
     calls = [partial(function, value) for value in values]
     inner = function.func if isinstance(function, partial) else function
     base = getattr(function, "__qualname__", "each")
@@ -128,7 +127,7 @@ def of_calls(
 ) -> Items:
     """Returns a step that calls each of these functions."""
     for function in functions:
-        check(function, definition.is_async, once)
+        check_step(function, definition.is_async, once)
     calls = [partial(function) for function in functions]
     arguments = [(location_of(call.func), call.args, call.keywords) for call in calls]
     return _of_calls(definition, "all", "all", arguments, calls, once, options)
@@ -204,10 +203,10 @@ def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished |
     try:
         function, act = _prepare(attempt, call)
         with idempotent(attempt.messages[0].id):
-            if call.once:
-                return Finished(*_once(definition, attempt, function, act))
             if is_async(function):  # the flow has been async, and a deploy has changed that
                 raise DeclarationError(f"{call.function} is async, so it can only be a step of an async flow")
+            if call.once:
+                return Finished(*_once(definition, attempt, function, act))
             return Finished(*result_type(function).encode(act(), definition.steps.max_bytes))
     except FAILURES as error:
         return _failed(definition, attempt, call, error)
@@ -220,8 +219,8 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
         limit = call.timeout or definition.timeout
         with idempotent(attempt.messages[0].id):
             if call.once:
-                once = partial(_once, definition, attempt, function, act)
-                return Finished(*await call_step(attempt, partial(call_in_thread, once), limit))
+                once = partial(_once, definition, attempt, function)
+                return Finished(*await call_step(attempt, partial(in_async_transaction, once, act), limit))
             value = await call_step(attempt, act if is_async(function) else partial(call_in_thread, act), limit)
             if inspect.isawaitable(value):  # it is an async function behind a decorator
                 awaitable = value
@@ -231,7 +230,7 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
         return _failed(definition, attempt, call, error)
 
 
-def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], Callable[[], Any]]:
+def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], "partial[Any]"]:
     key = step_key_in(attempt.messages[0])
     attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
     if call.timeout:

@@ -26,8 +26,6 @@ T = TypeVar("T")
 
 log = logging.getLogger("postroom")
 
-TABLE: Final = "postroom_inbox"
-
 # Error codes after which the same transaction can succeed if it runs again: a deadlock (40P01, 1213), or a conflict
 # with another transaction at REPEATABLE READ and SERIALIZABLE (40001, and MariaDB's 1020).
 _RETRYABLE: Final = ("40001", "40P01", 1213, 1020)
@@ -89,8 +87,8 @@ class SQLInbox(ABC):
         """Calls ``act`` in a transaction, which is committed unless it raises."""
 
     @abstractmethod
-    def _prepare_commit(self) -> bool:
-        """Writes what the worker has left pending. Returns False if the transaction can only be rolled back."""
+    def _prepare_commit(self) -> None:
+        """Writes what the worker has left pending. Raises if the transaction can only be rolled back."""
 
     @abstractmethod
     def _rolled_back(self) -> Exception:
@@ -190,7 +188,8 @@ class SQLInbox(ABC):
     def _finish(self, execute: Execute, run: str) -> bool:
         """Deletes the mark of the run. Returns False if a commit would not store the ids."""
         try:
-            return self._prepare_commit() and bool(execute(_FINISH, (self._queue, run), True))
+            self._prepare_commit()
+            return bool(execute(_FINISH, (self._queue, run), True))
         except self._dialect.error as error:
             if code_of(error) != _ABORTED:
                 raise
@@ -206,7 +205,7 @@ class SQLInbox(ABC):
             'meanwhile, and web requests fail with "database is locked". Do the slow part in a worker without '
             "once=True, and let it publish an event for a once=True worker that only writes",
             self._named,
-            self._database.removeprefix("the "),
+            self._database,
             seconds,
         )
 

@@ -1,16 +1,15 @@
 """The table ``results`` as it is in the application's database, which has another name and may be on MariaDB."""
 
 from functools import cache
-from typing import Final
 
-TABLE: Final = "postroom_results"
+from postroom.outbox.dialect import RESULTS
 
 
 @cache
 def translated(vendor: str, statement: str) -> str:
     """Returns a statement of ``Results`` for the application's database."""
     for before in ("INTO", "FROM", "UPDATE"):
-        statement = statement.replace(f"{before} results", f"{before} {TABLE}")
+        statement = statement.replace(f"{before} results", f"{before} {RESULTS}")
     if vendor == "mysql":
         skips = "ON CONFLICT DO NOTHING"
         if skips in statement:

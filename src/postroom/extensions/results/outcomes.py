@@ -2,6 +2,7 @@
 
 import inspect
 import time
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,7 +12,7 @@ from postroom.queues.queue import STEPS_SUFFIX
 from postroom.queues.signals import Bury
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import Extension, Handler
-from postroom.runtime.runtime import broker
+from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply, encoded
@@ -53,7 +54,12 @@ class KeptResults(Extension):
             import asyncio
 
             returned = await handler(attempt)
-            await asyncio.to_thread(_keep, queue, attempt.events[0].id, returned, seconds)
+            store = partial(_keep, queue, attempt.events[0].id, returned, seconds)
+            database = current().database
+            if database is not None and broker().results is None and registry.assignments()[queue].options.once:
+                await database.bridge(queue).run(store)  # in the worker's transaction, which a thread cannot use
+            else:
+                await asyncio.to_thread(store)
             return returned
 
         return keep_async if inspect.iscoroutinefunction(handler) else keep

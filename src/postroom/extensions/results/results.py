@@ -10,6 +10,7 @@ from msgspec import Struct, structs
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.brokers.tables.results_thread import ResultsThread
 from postroom.errors import Unsupported
+from postroom.runtime.database import HOW_TO_GIVE
 from postroom.runtime.runtime import broker, current
 
 from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
@@ -366,8 +367,8 @@ def results_of(broker: Broker, queue: str) -> Results:
     found = results_beside(broker, queue)
     if found is None:
         raise Unsupported(
-            "RabbitMQ cannot keep the results of events, and only in Django does Postroom know the application's "
-            "database: use Django, or a broker on PostgreSQL or SQLite"
+            "RabbitMQ cannot keep the results of events, so they need the application's database: "
+            f"{HOW_TO_GIVE}, or use a broker on PostgreSQL or SQLite"
         )
     return found
 

@@ -1,0 +1,144 @@
+"""The inbox in the bound database, and the session of a worker that runs once."""
+
+import random
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from sqlalchemy import Connection, exc
+from sqlalchemy.orm import Session
+
+from postroom.errors import PostroomError
+from postroom.extensions.inbox.cleanup import Execute
+from postroom.extensions.inbox.inbox import SQLInbox
+from postroom.outbox.dialect import Dialect
+from postroom.queues.signals import Retry
+from postroom.runtime.runtime import current
+
+from .binding import Binding
+from .sessions import joining
+from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
+from .statements import committed, connected, execute, make_tables, source_of
+from .tables import vendor_of
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+T = TypeVar("T")
+
+
+def current_session() -> Session:
+    """Returns the session of the running ``once=True`` worker, or of the function that ``run.once`` has called. Its
+    transaction also records the event, and is committed when the function returns. ``commit()`` and ``rollback()``
+    may be called earlier, and act on a savepoint.
+
+    Raises LookupError anywhere else, and in an async function, which has ``current_async_session``."""
+    session = _session("current_session")
+    if not isinstance(session, Session):
+        raise LookupError("the function that runs once is async: call current_async_session()")
+    return session
+
+
+def current_async_session() -> "AsyncSession":
+    """Does what ``current_session`` does, for an async worker or step."""
+    session: AsyncSession | Session = _session("current_async_session")
+    if isinstance(session, Session):
+        raise LookupError("the function that runs once is not async: call current_session()")
+    return session
+
+
+def _session(call: str) -> Any:
+    shared = current_transaction()
+    if shared is None:
+        raise LookupError(
+            f"{call}() is for a worker with once=True, or a function of run.once: elsewhere, open a session from "
+            "your own factory"
+        )
+    return shared.session
+
+
+class SQLAlchemyInbox(SQLInbox):
+    """The inbox of one queue in the bound database. Raises SettingsError if its engine is not known yet."""
+
+    def __init__(self, queue: str, binding: Binding) -> None:
+        vendor = vendor_of(binding.url.get_backend_name())
+        name = f"database {binding.url.database!r}"
+        super().__init__(queue, name, Dialect(vendor, error=exc.SQLAlchemyError))
+        self._binding = binding
+
+    def start(self) -> None:
+        if current().test_relay is not None:  # the test may use another database than the bound one
+            return
+        source = source_of(self._binding)
+        try:
+            make_tables(source)
+            connected(source, partial(refuse_autocommit, queue=self._named))
+        except exc.SQLAlchemyError as error:
+            raise PostroomError(
+                f"queue {self._named!r} is once=True, and {self._database}, where it records, cannot be used: "
+                f"{getattr(error, 'orig', error)}"
+            ) from error
+
+    def _in_transaction(self, act: Callable[[Execute], T]) -> T:
+        is_connected = False
+
+        def run(connection: Connection) -> T:
+            nonlocal is_connected
+            is_connected = True
+            shared = SharedTransaction(self._binding, connection, self._named)
+            return shared.run(lambda: self._with_session(shared, partial(act, partial(execute, connection))))
+
+        try:
+            return connected(source_of(self._binding), run)
+        except exc.TimeoutError as error:
+            if is_connected:
+                raise
+            raise Retry(f"{self._database} has no free connection: {error}", after=random.uniform(0.1, 1.0)) from error
+
+    def _with_session(self, shared: SharedTransaction, act: Callable[[], T]) -> T:
+        """Calls ``act`` with a new session, which publishes join, and which the bound scoped session returns."""
+        is_async = shared.connection.dialect.is_async
+        session = shared.session = self._binding.new_async_session() if is_async else self._binding.new_session()
+        with ExitStack() as stack:
+            stack.callback(_blocking(session).close)
+            stack.callback(_blocking(session).rollback)
+            for scoped in self._binding.scoped_sessions:
+                if hasattr(scoped.session_factory.class_, "sync_session_class") == is_async:
+                    _substitute(scoped.registry, session, stack)
+            stack.enter_context(joining(session))
+            return act()
+
+    def _prepare_commit(self) -> None:
+        shared = current_transaction()
+        assert shared is not None
+        session = _blocking(shared.session)
+        if not session.is_active:
+            raise self._rolled_back()
+        if session.in_transaction() and not shared.failure and not shared.connection.invalidated:
+            session.commit()
+        if not shared.can_commit():
+            raise self._rolled_back(shared.failure)
+
+    def _rolled_back(self, why: str = "") -> Exception:
+        why = why or "its worker caught a database error. Call session.rollback() after that, or raise"
+        return PostroomError(f"the transaction of queue {self._named!r}, which writes once, is rolled back: {why}")
+
+    def _outside_transaction(self, act: Callable[[Execute], int]) -> int:
+        if current_transaction() is not None or current().test_relay is not None:
+            return 0
+        return committed(source_of(self._binding), lambda connection: act(partial(execute, connection)))
+
+
+def _blocking(session: Any) -> Session:
+    its: Session = getattr(session, "sync_session", session)
+    return its
+
+
+def _substitute(registry: Any, session: Any, stack: ExitStack) -> None:
+    """Makes a scoped session return ``session`` until the stack is closed."""
+    try:
+        stack.callback(partial(registry.set, registry()) if registry.has() else registry.clear)
+    except RuntimeError:  # Flask-SQLAlchemy has no session outside an application context
+        return
+    registry.set(session)

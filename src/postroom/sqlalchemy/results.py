@@ -1,0 +1,45 @@
+"""The table ``results`` in the bound database: for ``Run.once``, and on RabbitMQ for all checkpoints of flows."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy import Connection, exc
+
+from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.results.application_table import translated
+from postroom.outbox.dialect import Dialect
+
+from .binding import Binding
+from .shared_transaction import current_transaction
+from .statements import committed, execute, make_tables, source_of
+from .tables import vendor_of
+
+
+class SQLAlchemyResults:
+    """Implements ``brokers.base.ResultsTable``. Statements join the transaction of ``once``, and then raise
+    SQLAlchemy's errors. They never join a transaction of the application's own sessions."""
+
+    def __init__(self, binding: Binding) -> None:
+        self._binding = binding
+
+    def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
+        source, shared = source_of(self._binding), current_transaction()
+        vendor = vendor_of(source.dialect.name)
+
+        def run(connection: Connection) -> Any:
+            return execute(connection, translated(vendor, statement), values, changes)
+
+        if shared is not None and shared.admits(source.engine):
+            return run(shared.connection)
+        try:
+            try:
+                return committed(source, run)
+            except exc.DBAPIError as error:
+                if not Dialect(vendor).is_missing_table(error):
+                    raise
+                make_tables(source)
+                return committed(source, run)
+        except exc.DataError as error:  # it would be refused again
+            raise PostroomError(f"the application's database cannot store this: {error.orig}") from error
+        except (exc.DBAPIError, exc.TimeoutError, OSError) as error:  # asyncpg raises the last if it cannot connect
+            raise BrokerError(f"the application's database: {getattr(error, 'orig', error)}") from error

@@ -1,0 +1,81 @@
+"""Chooses the connection for the inbox and the results, and runs their statements on it."""
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+from weakref import WeakSet
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.util import concurrency
+
+from postroom.errors import PostroomError
+from postroom.outbox.dialect import code_of
+
+from .binding import Binding
+from .tables import create_tables
+
+T = TypeVar("T")
+
+_MARKS: Final = {"qmark": "?", "numeric_dollar": "${}"}
+_NOT_ALLOWED: Final = ("42501", 1044, 1142)
+
+_has_tables: WeakSet[Engine] = WeakSet()
+
+
+def source_of(binding: Binding) -> Engine | Connection:
+    """Returns what this thread connects to. In a greenlet of SQLAlchemy that is the blocking facade of the async
+    engine, whose calls do not block the event loop. A connection is one whose transaction belongs to a test."""
+    if (engine := binding.async_engine) is not None and concurrency.in_greenlet():
+        return engine.sync_engine
+    return binding.blocking_engine
+
+
+def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
+    """Calls ``act`` with a connection to a database that has Postroom's tables."""
+    if isinstance(source, Connection):
+        make_tables(source)
+        return act(source)
+    if source not in _has_tables:
+        make_tables(source)
+    with source.connect() as connection:
+        return act(connection)
+
+
+def committed(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
+    """Does what ``connected`` does, and commits unless the transaction belongs to a test."""
+
+    def commit(connection: Connection) -> T:
+        done = act(connection)
+        if connection is not source:
+            connection.commit()
+        return done
+
+    return connected(source, commit)
+
+
+def make_tables(source: Engine | Connection) -> None:
+    """Creates the tables that are missing. Raises PostroomError if the database's user may not do that."""
+    try:
+        create_tables(source)
+    except DBAPIError as error:
+        if code_of(error) not in _NOT_ALLOWED:
+            raise
+        raise PostroomError(
+            "the application's database lacks Postroom's tables, and its user may not create them: print the SQL "
+            f"with `postroom sql`, and run it as the owner ({error.orig})"
+        ) from error
+    if isinstance(source, Engine):
+        _has_tables.add(source)
+
+
+def execute(connection: Connection, statement: str, values: Sequence[Any], changes: bool) -> Any:
+    """Runs a statement. Returns the number of rows if it ``changes`` some, and otherwise the rows."""
+    result = connection.exec_driver_sql(_with_marks(statement, connection.dialect.paramstyle), tuple(values))
+    return result.rowcount if changes else [tuple(row) for row in result]
+
+
+@lru_cache(500)
+def _with_marks(statement: str, style: str) -> str:
+    mark = _MARKS.get(style, "%s")
+    return statement % tuple(mark.format(number + 1) for number in range(statement.count("%s")))
