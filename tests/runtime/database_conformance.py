@@ -282,8 +282,10 @@ def test_a_cancelled_event_never_runs(app: Application, books: Books, postroom: 
     assert (entries(app), cancel_event("single", "B")) == ([2], False)
 
 
-def test_a_kept_result_is_stored_with_the_record(app: Application, books: Books, postroom: Room) -> None:
-    postroom.broker.results = None  # as on RabbitMQ
+def test_a_kept_result_is_stored_with_the_record(
+    app: Application, books: Books, postroom: Room, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime.broker(), "results", None)  # as on RabbitMQ
     assign_queue(Queue("kept", int), once=True, keep_results=60)(app.function(lambda n: books.book(n, "fail")))
     for _ in range(2):
         queue_json_publish("kept", 7, event_id="A")
@@ -297,10 +299,10 @@ def test_a_kept_result_is_stored_with_the_record(app: Application, books: Books,
 
 @pytest.mark.parametrize("on_rabbitmq", [False, True])
 def test_each_effect_of_a_flow_happens_once(
-    app: Application, books: Books, postroom: Room, on_rabbitmq: bool
+    app: Application, books: Books, postroom: Room, monkeypatch: pytest.MonkeyPatch, on_rabbitmq: bool
 ) -> None:
     if on_rabbitmq:
-        postroom.broker.results = None
+        monkeypatch.setattr(runtime.broker(), "results", None)
     book = app.function(lambda number: books.book(number, "fail" if number == 2 else "ok"))
 
     def sell(run: Run, number: int) -> int:
