@@ -60,6 +60,9 @@ class Application(Protocol):
     def function(self, act: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Returns a worker or a step that calls ``act``. It is async if the application is."""
 
+    def publish(self, queue: str, payload: Any) -> None:
+        """Publishes from within such a function."""
+
     def isolate(self, level: str) -> None:
         """Gives all later transactions this isolation level."""
 
@@ -254,7 +257,7 @@ def test_a_publish_is_part_of_the_transaction(app: Application, postroom: Room) 
     runs = []
 
     def forward(number: int) -> None:
-        queue_json_publish("forwarded", number)
+        app.publish("forwarded", number)
         runs.append(number)
         if len(runs) == 1:
             raise ValueError("it fails")

@@ -12,8 +12,9 @@ import pytest
 from sqlalchemy import URL, NullPool, String, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
+from postroom import aqueue_json_publish, queue_json_publish
 from postroom.runtime import runtime
 from postroom.sqlalchemy import bind, create_tables, current_async_session, current_session
 
@@ -64,6 +65,8 @@ class Ledger:
         self.blocking = getattr(self.engine, "sync_engine", self.engine)
         event.listen(self.blocking, "connect", self._connected)
         bind(self.factory)
+        if isinstance(self.blocking.pool, NullPool):  # the first connection takes a lock that belongs to its loop
+            self.call(lambda: self.blocking.connect().close())
 
     def close(self) -> None:
         self._unbind()
@@ -97,6 +100,12 @@ class Ledger:
             return await greenlet_spawn(act, event)
 
         return call_async if self.is_async else act
+
+    def publish(self, queue: Any, payload: Any) -> None:
+        if self.is_async:
+            await_only(aqueue_json_publish(queue, payload))
+        else:
+            queue_json_publish(queue, payload)
 
     def isolate(self, level: str) -> None:
         self.bind(isolation_level=level.upper(), poolclass=NullPool)

@@ -68,7 +68,9 @@ class DjangoDatabase:
         return sync_to_async(act)()
 
     def bridge(self, what: str) -> NoReturn:
-        raise DeclarationError(f"{what} cannot run once, because Django has no async transactions: make it a plain def")
+        raise DeclarationError(
+            f"{what} cannot run once, because Django has no async transactions: make it a plain def"
+        )
 
 
 class PostroomConfig(AppConfig):

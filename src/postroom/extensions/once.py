@@ -77,6 +77,8 @@ class Once(Extension):
             return proceed()
         inbox = _inbox(request.queue)
         inbox.start()
+        if inbox.record_at_commit(request.event_id):
+            return proceed()
 
         def cancel_if_new(new: list[int]) -> bool:
             if new:
@@ -104,8 +106,8 @@ def _database(queue: str) -> ApplicationDatabase:
     database = current().database
     if database is None:
         raise DeclarationError(
-            f"queue {queue!r} has a worker declared once=True, which needs the application's database: {HOW_TO_GIVE}, "
-            "or remove once=True and make the worker idempotent"
+            f"queue {queue!r} has a worker declared once=True, which needs the application's database: "
+            f"{HOW_TO_GIVE}, or remove once=True and make the worker idempotent"
         )
     return database
 

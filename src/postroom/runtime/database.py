@@ -30,6 +30,10 @@ class Inbox(Protocol):
         Do not implement this with a generator-based context manager. If a time limit interrupts one before its exit,
         the exit runs during garbage collection, inside the transaction of an unrelated event."""
 
+    def record_at_commit(self, event_id: str) -> bool:
+        """Lets the commit of the caller's transaction record an id, if there is one that ``recording`` cannot join.
+        Returns whether it did."""
+
     def tidy(self) -> None:
         """Deletes some expired records if a cleanup is due, which can take a moment. Does nothing in a
         transaction."""

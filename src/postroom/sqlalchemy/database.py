@@ -150,8 +150,8 @@ class SQLAlchemyDatabase:
     def inbox(self, queue: str, using: str | None) -> Inbox:
         if using is not None:
             raise DeclarationError(
-                f"queue {queue!r}: using={using!r} names a database of Django's; leave it out, and the bound database "
-                "is used"
+                f"queue {queue!r}: using={using!r} names a database of Django's; leave it out, and the bound "
+                "database is used"
             )
         return SQLAlchemyInbox(queue, self.binding)
 

@@ -12,15 +12,16 @@ from sqlalchemy.orm import Session
 from postroom.errors import PostroomError
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
-from postroom.outbox.dialect import Dialect
+from postroom.outbox.dialect import Dialect, vendor_of
+from postroom.outbox.rows import Transaction
 from postroom.queues.signals import Retry
 from postroom.runtime.runtime import current
 
+from . import held
 from .binding import Binding
-from .sessions import joining
+from .sessions import candidates, joining, known_use
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import committed, connected, execute, make_tables, source_of
-from .tables import vendor_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
@@ -80,6 +81,16 @@ class SQLAlchemyInbox(SQLInbox):
                 f"{getattr(error, 'orig', error)}"
             ) from error
 
+    def record_at_commit(self, event_id: str) -> bool:
+        def write(transaction: Transaction) -> None:
+            self._record_as_done(partial(execute, transaction.core), event_id)
+
+        uses = candidates(self._binding)
+        if uses:
+            name = f"the record that cancels event {event_id} of queue {self._named!r}"
+            held.hold(uses, held.Held(name, write, partial(self.recording, [event_id], bool), self._binding))
+        return bool(uses)
+
     def _in_transaction(self, act: Callable[[Execute], T]) -> T:
         is_connected = False
 
@@ -94,7 +105,9 @@ class SQLAlchemyInbox(SQLInbox):
         except exc.TimeoutError as error:
             if is_connected:
                 raise
-            raise Retry(f"{self._database} has no free connection: {error}", after=random.uniform(0.1, 1.0)) from error
+            raise Retry(
+                f"{self._database} has no free connection: {error}", after=random.uniform(0.1, 1.0)
+            ) from error
 
     def _with_session(self, shared: SharedTransaction, act: Callable[[], T]) -> T:
         """Calls ``act`` with a new session, which publishes join, and which the bound scoped session returns."""
@@ -102,11 +115,13 @@ class SQLAlchemyInbox(SQLInbox):
         session = shared.session = self._binding.new_async_session() if is_async else self._binding.new_session()
         with ExitStack() as stack:
             stack.callback(_blocking(session).close)
-            stack.callback(_blocking(session).rollback)
-            for scoped in self._binding.scoped_sessions:
-                if hasattr(scoped.session_factory.class_, "sync_session_class") == is_async:
-                    _substitute(scoped.registry, session, stack)
+            source = (
+                self._binding._async if is_async else getattr(self._binding.flask_db, "session", self._binding._sync)
+            )
+            if hasattr(source, "registry"):
+                _substitute(source.registry, session, stack)
             stack.enter_context(joining(session))
+            stack.callback(_discard, _blocking(session))
             return act()
 
     def _prepare_commit(self) -> None:
@@ -115,7 +130,9 @@ class SQLAlchemyInbox(SQLInbox):
         session = _blocking(shared.session)
         if not session.is_active:
             raise self._rolled_back()
-        if session.in_transaction() and not shared.failure and not shared.connection.invalidated:
+        if not shared.failure and not shared.connection.invalidated:
+            if not session.in_transaction():  # its factory may have turned autobegin off
+                session.begin()
             session.commit()
         if not shared.can_commit():
             raise self._rolled_back(shared.failure)
@@ -133,6 +150,13 @@ class SQLAlchemyInbox(SQLInbox):
 def _blocking(session: Any) -> Session:
     its: Session = getattr(session, "sync_session", session)
     return its
+
+
+def _discard(session: Session) -> None:
+    """Rolls back what is not committed, including the events that the session holds outside a transaction."""
+    if (use := known_use(session)) is not None:
+        held.rolled_back(use)
+    session.rollback()
 
 
 def _substitute(registry: Any, session: Any, stack: ExitStack) -> None:

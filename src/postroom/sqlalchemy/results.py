@@ -7,12 +7,11 @@ from sqlalchemy import Connection, exc
 
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
-from postroom.outbox.dialect import Dialect
+from postroom.outbox.dialect import Dialect, vendor_of
 
 from .binding import Binding
 from .shared_transaction import current_transaction
 from .statements import committed, execute, make_tables, source_of
-from .tables import vendor_of
 
 
 class SQLAlchemyResults:

@@ -45,8 +45,8 @@ def in_transaction(using: str | None, key: StepKey, unique: str, act: Callable[[
 
 
 async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act: "partial[Any]") -> Encoded:
-    """Calls ``run``, which calls ``in_transaction``, with a blocking form of a step of an async flow. A plain function
-    runs in a thread, and an async one on the event loop."""
+    """Calls ``run``, which calls ``in_transaction``, with a blocking form of a step of an async flow. A plain
+    function runs in a thread, and an async one on the event loop."""
     if not is_async(act.func):
         return await call_in_thread(partial(run, act))
     bridge = _bridge(act.func)

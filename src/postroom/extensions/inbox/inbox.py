@@ -128,6 +128,9 @@ class SQLInbox(ABC):
                     raise
                 raise Retry(f"{self._database} {why}: {error}", after=random.uniform(0.1, 1.0)) from error
 
+    def record_at_commit(self, event_id: str) -> bool:
+        return False
+
     def tidy(self) -> None:
         self._cleanup.run_if_due(self._outside_transaction)
 
@@ -153,9 +156,17 @@ class SQLInbox(ABC):
             places.setdefault(key(each, _PLAIN_ID), place)
         # Always in the same order, so that batches that share events cannot cause a deadlock.
         keys = sorted(places)
-        rows, vendor = [*keys, run], self._dialect.vendor
-        if vendor == "postgresql" and len(keys) == 1:
-            added = execute(_POSTGRESQL_ONE, (self._queue, keys[0], run, self._queue, run, run), True)
+        if self._insert(execute, run, [*keys, run], optimistic) <= len(keys):
+            keys = self._unfinished(execute, run, keys)
+        return sorted(places[each] for each in keys)
+
+    def _record_as_done(self, execute: Execute, event_id: str) -> None:
+        self._insert(execute, "", [key(event_id, _PLAIN_ID)], False)
+
+    def _insert(self, execute: Execute, run: str, rows: list[str], optimistic: bool) -> int:
+        vendor = self._dialect.vendor
+        if vendor == "postgresql" and len(rows) == 2:
+            added = execute(_POSTGRESQL_ONE, (self._queue, rows[0], run, self._queue, rows[1], run), True)
         elif vendor == "postgresql":
             statement = _POSTGRESQL if optimistic else f"{_POSTGRESQL} ON CONFLICT DO NOTHING"
             added = execute(statement, (self._queue, run, " ".join(rows)), True)
@@ -164,9 +175,7 @@ class SQLInbox(ABC):
         else:
             values = [value for each in rows for value in (self._queue, each, run)]
             added = execute(_MYSQL + ", ".join([_ROW] * len(rows)), values, True)
-        if added < len(rows):
-            keys = self._unfinished(execute, run, keys)
-        return sorted(places[each] for each in keys)
+        return int(added)
 
     def _unfinished(self, execute: Execute, run: str, keys: list[str]) -> list[str]:
         """Returns the keys that this run has recorded, and takes over those that an unfinished run has committed."""

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections
 
+from postroom import queue_json_publish
 from postroom.runtime import runtime
 from tests.runtime.database_conformance import *  # noqa: F403
 
@@ -18,6 +19,7 @@ pytestmark = [
 
 class DjangoApplication:
     is_async = False
+    publish = staticmethod(queue_json_publish)
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.vendor = connection.vendor

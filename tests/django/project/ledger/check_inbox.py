@@ -1,14 +1,12 @@
 """What only Django's inbox does. ``check_conformance`` has what every application's database does."""
 
 import gc
-import logging
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial
 from importlib import import_module
 from types import FrameType
 from typing import Any
@@ -16,22 +14,18 @@ from typing import Any
 import pytest
 from django.conf import settings
 from django.db import DatabaseError, connection, connections, transaction
-from django.db.models import F
 from django.db.utils import IntegrityError
 from pytest_django import DjangoAssertNumQueries
 
 from postroom import (
     Queue,
-    Retry,
     assign_queue,
     event_status,
     queue_json_publish,
-    queue_json_publish_many,
-    queue_json_request,
 )
 from postroom.django.connections import FreshConnections
 from postroom.django.inbox import Inbox
-from postroom.errors import DeclarationError, PostroomError, RequestFailed
+from postroom.errors import DeclarationError, PostroomError
 from postroom.executor.consume import consume_one
 from postroom.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
 from postroom.executor.report import Report
@@ -40,7 +34,6 @@ from postroom.executor.slot import Slot
 from postroom.queues import registry
 from postroom.queues.signals import TimeLimitReached
 from postroom.runtime import runtime
-from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
 
