@@ -11,8 +11,9 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, insert, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.util import await_only
 
-from postroom import Queue, assign_queue, cancel_event, flow, queue_json_publish
+from postroom import Queue, acancel_event, assign_queue, cancel_event, flow, queue_json_publish
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import registry
 from postroom.runtime import runtime
@@ -253,14 +254,18 @@ def test_many_tasks_share_a_small_pool_and_a_cancelled_one_returns_its_connectio
     assert app.entries() == [*range(8), *range(100, 108)]
 
 
-@blocking
+@everywhere
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_cancellation_is_part_of_the_callers_transaction(app: Ledger, postroom: Room, commits: bool) -> None:
-    assign_queue(Queue("books", int), once=True)(lambda number: add(current_session(), number))
-    with app.new_session() as session:
-        add(session, 1)
-        assert cancel_event("books", "A") is None
-        session.commit() if commits else session.rollback()
+    assign_queue(Queue("books", int), once=True)(app.function(lambda number: add(app.session(), number)))
+
+    def cancel() -> None:
+        with app.new_session() as session:
+            add(session, 1)
+            assert (await_only(acancel_event("books", "A")) if app.is_async else cancel_event("books", "A")) is None
+            session.commit() if commits else session.rollback()
+
+    app.call(cancel)
     queue_json_publish("books", 2, event_id="A")
     postroom.drain()
     assert app.entries() == [1 if commits else 2]
