@@ -14,14 +14,16 @@ from tests.consumer.stage import Stage
 class Site:
     """``kind`` is ``uvicorn``, or a worker class of gunicorn. ``root``: the path that a proxy puts before it."""
 
-    def __init__(self, stage: Stage, kind: str, root: str = "") -> None:
+    def __init__(
+        self, stage: Stage, kind: str, root: str = "", flask_app: str = "tests.mount.sites:with_flask()"
+    ) -> None:
         (port,) = free_ports(1)
         self.kind, self.stage, self.url = kind, stage, f"http://127.0.0.1:{port}"
         if kind == "uvicorn":
             flags = ["--factory", "tests.mount.sites:with_fastapi", "--port", str(port), "--root-path", root]
             self.process = stage.start("-m", "uvicorn", *flags)
         else:
-            flags = ["-k", kind, "-b", f"127.0.0.1:{port}", "--no-control-socket", "tests.mount.sites:with_flask()"]
+            flags = ["-k", kind, "-b", f"127.0.0.1:{port}", "--no-control-socket", flask_app]
             self.process = stage.start("-m", "gunicorn", *flags, SCRIPT_NAME=root)
             self.url += root  # gunicorn expects it in the path, and uvicorn does not
         stage.until(self._answers)

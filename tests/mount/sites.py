@@ -9,6 +9,7 @@ from postroom.mount import mount_dashboard, mount_live
 
 SECRET = "a secret of at least 32 characters"
 NOTES = Queue("mounted_notes", dict[str, str])
+PRESENCE = Queue("presence", dict[str, Any])
 
 
 @dataclass

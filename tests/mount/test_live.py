@@ -1,6 +1,7 @@
 """Live events in FastAPI and Flask, behind real web servers. What all live servers share is tested in tests/live."""
 
 import asyncio
+import json
 import time
 from collections.abc import Callable
 
@@ -81,6 +82,16 @@ def test_who_may_not_is_refused(site: Site) -> None:
         assert customer.get("/live/").status_code == 200
         off_the_loop(revoke, 3)
         eventually(lambda: customer.post("/live/").status_code == 410)
+
+
+def test_who_polls_is_online(site: Site) -> None:
+    def reported() -> bool:
+        client.get("/live/?now")
+        return any("2" in json.loads(each.body)["came"] for each in site.stage.broker.peek("presence", 1000))
+
+    with site.client("staff") as client:
+        client.get("/live/token")
+        eventually(reported)
 
 
 def test_a_page_receives_and_publishes_also_after_a_revocation(site: Site, browser: Browser) -> None:
