@@ -91,6 +91,9 @@ def main() -> int:
     parser.add_argument("--row", help="only this part of a bench that has rows")
     parser.add_argument("--seed", type=int, help="the soak chaos: the seed of its first round")
     parser.add_argument("--seconds", type=float, help="the soak chaos: for how long it begins rounds, on each broker")
+    parser.add_argument(
+        "--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="the soak chaos: that of all rounds"
+    )
     parser.add_argument("--short", action="store_true", help="the short form that the tests run")
     parser.add_argument("--write", action="store_true", help="also write the figures into docs/performance.md")
     args = parser.parse_args()
@@ -103,9 +106,11 @@ def main() -> int:
         parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
     name = "chaos.soak" if args.case == "chaos" else args.case.replace("-", "_")
     module = importlib.import_module(f"benchmarks.{package}.{name}")
-    seeded = {option: value for option in ("seed", "seconds") if (value := getattr(args, option)) is not None}
+    seeded = {
+        option: value for option in ("seed", "seconds", "framework") if (value := getattr(args, option)) is not None
+    }
     if seeded and args.case != "chaos":
-        parser.error(f"the {args.kind} {args.case} has no --seed and no --seconds")
+        parser.error(f"the {args.kind} {args.case} has no --seed, --seconds or --framework")
     if args.database is not None and args.case not in DATABASES:
         parser.error(f"the {args.kind} {args.case} has no database")
     if args.row is not None and args.row not in getattr(module, "ROWS", {}):

@@ -13,6 +13,7 @@ from benchmarks.soaks.chaos.workloads import WORKLOADS
 
 def parts_of(plan):
     features = {
+        plan.framework: True,
         "flows": plan.flows,
         "own_pools": len(plan.pools) < len(plan.consumers),
         "shared_threads": any(pool.threads > 1 for pool in plan.pools.values()),
@@ -45,7 +46,8 @@ def holds(broker, seed, parts):
             111496,
             "ordered limited once plain shared_threads recycle timed kill_publisher kill_executor kill_consumer",
         ),
-        (2723, "flows one_thread undeclared kill_template kill_executor kill_consumer"),
+        (2723, "django flows one_thread undeclared kill_template kill_executor kill_consumer"),
+        (2897, "sqlalchemy once flows kill_executor"),
     ],
 )
 def test_a_round_on_sqlite(seed, parts):
@@ -57,7 +59,8 @@ def test_a_round_on_sqlite(seed, parts):
     ("seed", "parts"),
     [
         (47750, "limited once unique one_thread crash_broker kill_consumer"),
-        (4238, "once flows own_pools shared_threads cut_over fail_over"),
+        (3310, "async-sqlalchemy once flows cut_connections kill_executor"),
+        (4238, "django once flows own_pools shared_threads cut_over fail_over"),
         (26531, "backlog own_pools no_fork restore_backup fail_over crash_broker"),
     ],
 )

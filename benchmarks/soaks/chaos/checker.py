@@ -149,7 +149,7 @@ def concurrency(round: Round) -> Findings:
 
 def threads(round: Round) -> Findings:
     """A shared pool runs no more synchronous workers at a time than it has threads."""
-    runs = _runs_of(round.events)
+    runs = _runs_of(event for event in round.events if not round.plan.is_async(event.workload))
     for flow in round.flows:
         if flow.publish.queue == SYNC:  # its children may be async
             runs += [(flow, run) for step, its in flow.steps.items() if len(step.place) == 1 for run in its]

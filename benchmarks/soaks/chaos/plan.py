@@ -8,6 +8,7 @@ from .programs import FlowLoad, draw_load
 from .workloads import WORKLOADS, Workload, vary_execution
 
 FILE = "plan.json"
+FRAMEWORKS = ("django", "sqlalchemy", "async-sqlalchemy")
 
 
 class Step(Struct):
@@ -30,9 +31,9 @@ LARGE_POOLS = (Pool(1, 8), Pool(2, 4), Pool(3, 8))
 
 
 class Plan(Struct):
-    """``database`` is the application's. ``pooled``: the nodes that connect through PgBouncer. Half of the rounds
-    have ``flows`` beside their workloads. Some consumers have shared ``pools``, and the ``unforked`` ones import the
-    application in each executor."""
+    """``database`` is the application's, and ``framework`` is how it uses that. ``pooled``: the nodes that connect
+    through PgBouncer. Half of the rounds have ``flows`` beside their workloads. Some consumers have shared ``pools``,
+    and the ``unforked`` ones import the application in each executor."""
 
     seed: int
     broker: str
@@ -46,6 +47,7 @@ class Plan(Struct):
     flows: FlowLoad | None = None
     pools: dict[str, Pool] = {}
     unforked: list[str] = []
+    framework: str = "django"
 
     @property
     def nodes(self) -> list[str]:
@@ -56,6 +58,9 @@ class Plan(Struct):
         """Whether the application's database is the broker. Otherwise transactions publish through the outbox."""
         return (self.broker, self.database) == ("postgresql", "postgres")
 
+    def is_async(self, workload: Workload) -> bool:
+        return workload.once and self.framework == "async-sqlalchemy"
+
     def flags(self, consumer: str) -> list[str]:
         """Returns the options of ``process_queue`` that were drawn for this consumer."""
         pool = self.pools.get(consumer)
@@ -63,8 +68,8 @@ class Plan(Struct):
         return size + ["--no-fork"] * (consumer in self.unforked)
 
 
-def draw(seed: int, broker: str) -> Plan:
-    """A plan without faults: ``faults.draw`` adds them."""
+def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
+    """A plan without faults: ``faults.draw`` adds them. A ``framework`` changes nothing else of it."""
     chance = Random(f"{seed} {broker}")
     usual = "postgres" if broker == "postgresql" else "sqlite"
     plan = Plan(
@@ -90,6 +95,10 @@ def draw(seed: int, broker: str) -> Plan:
     plan.unforked = [node for node in plan.consumers if chance.random() < 0.15]
     for workload in plan.workloads:
         vary_execution(workload, chance, all_fork=not plan.unforked)
+    # A generator of its own, so that the rest of a plan is the same with each framework.
+    plan.framework = framework or Random(f"{seed} framework 50").choice(("django", *FRAMEWORKS))
+    if (plan.framework, plan.database) == ("async-sqlalchemy", "mariadb"):  # no async driver is installed
+        plan.framework = "sqlalchemy"
     return plan
 
 

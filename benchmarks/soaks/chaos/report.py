@@ -25,7 +25,8 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         f"FAILED: seed {plan.seed} on {plan.broker}: {dict(counts)}",
         f"  repeat: {command(plan)}",
         f"  logs and history: {folder}",
-        f"  database: {plan.database}; nodes: {' '.join(plan.nodes)}; behind PgBouncer: {plan.pooled or 'none'}",
+        f"  database: {plan.database} with {plan.framework}; nodes: {' '.join(plan.nodes)}",
+        f"  behind PgBouncer: {plan.pooled or 'none'}",
         *(f"  {node}: {' '.join(flags)}" for node in plan.consumers if (flags := plan.flags(node))),
         *(f"  workload: {_options(each)}" for each in plan.workloads),
         f"  flows: {plan.flows}",
@@ -48,7 +49,7 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
 
 def command(plan: Plan) -> str:
     """The command that plays this round again."""
-    return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed}"
+    return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed} FRAMEWORK={plan.framework}"
 
 
 def _options(workload: Workload) -> str:

@@ -23,15 +23,22 @@ SECONDS = 300.0
 MOST_FAILURES = 10
 
 
-def plan_of(seed: int, broker: str) -> Plan:
-    plan = draw(seed, broker)
+def plan_of(seed: int, broker: str, framework: str | None = None) -> Plan:
+    plan = draw(seed, broker, framework)
     plan.steps = faults.draw(plan)
     return plan
 
 
-def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, seconds: float | None = None) -> Result:
+def run(
+    broker: str = "sqlite",
+    short: bool = False,
+    seed: int | None = None,
+    seconds: float | None = None,
+    framework: str | None = None,
+) -> Result:
     """Begins rounds for so many ``seconds``, with ``seed`` and the seeds that follow it. A seed without seconds is
-    one round, and so is the short form. Ten failed rounds end the run."""
+    one round, and so is the short form. Ten failed rounds end the run. Without a ``framework``, each seed draws
+    one."""
     if seconds is None:
         seconds = 0.0 if short or seed is not None else SECONDS
     first = random.randrange(10**9) if seed is None else seed
@@ -40,7 +47,7 @@ def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, se
     caused: Counter[str] = Counter()
     failed: dict[int, list[str]] = {}
     with Servers() as servers:
-        for plan in (plan_of(each, broker) for each in itertools.count(first)):
+        for plan in (plan_of(each, broker, framework) for each in itertools.count(first)):
             if missing := servers.missing(plan):
                 progress(f"seed {plan.seed} is skipped: {' and '.join(missing)} must be installed")
                 counts["skipped"] += 1
@@ -61,7 +68,9 @@ def run(broker: str = "sqlite", short: bool = False, seed: int | None = None, se
 def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     """Plays and checks a round, and returns the rules that it has broken. Its folder is kept unless it has passed."""
     queues = " ".join(workload.queue for workload in plan.workloads) + " flows" * bool(plan.flows)
-    progress(f"seed {plan.seed}: {queues}; {' '.join(step.fault for step in plan.steps) or 'no fault'}")
+    progress(
+        f"seed {plan.seed}, {plan.framework}: {queues}; {' '.join(step.fault for step in plan.steps) or 'no fault'}"
+    )
     folder = Path(tempfile.mkdtemp(prefix=f"postroom-chaos-{plan.seed}-"))
     counts["rounds"] += 1
     try:

@@ -140,7 +140,7 @@ class Stage(ExitStack):
         if self.plan.seed % 2:  # Django's default, with which Postroom keeps connections and resets them
             database = {**database, "CONN_MAX_AGE": 0}
         return {
-            "DJANGO_SETTINGS_MODULE": f"{APP}.settings",
+            **({"DJANGO_SETTINGS_MODULE": f"{APP}.settings"} if self.plan.framework == "django" else {}),
             "POSTROOM_BROKER": url,
             "CHAOS_DATABASE": json.dumps(database),
             "CHAOS_NODE": node,
@@ -156,10 +156,11 @@ class Stage(ExitStack):
     # Processes
 
     def start(self, node: str) -> None:
+        app = "django" if self.plan.framework == "django" else f"{APP}.workers"
         arguments = {
             "publisher": (f"{APP}.publisher",),
-            "consumer": ("postroom", "process_queue", "--all", "--verbose", "--app", "django"),
-            "relay": ("postroom", "relay", "--app", "django"),
+            "consumer": ("postroom", "process_queue", "--all", "--verbose", "--app", app),
+            "relay": ("postroom", "relay", "--app", app),
         }[node.partition("-")[0]]
         arguments += tuple(self.plan.flags(node))
         with self._starting:

@@ -1,1 +1,1 @@
-"""The Django application of the soak chaos. Only its observer looks behind the public interface of Postroom."""
+"""The application of the soak chaos. Only its observer looks behind the public interface of Postroom."""

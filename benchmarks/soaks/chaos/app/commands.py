@@ -4,9 +4,10 @@ import contextlib
 import io
 
 import msgspec
-from django.core.management import call_command
 
 from benchmarks.soaks.chaos.history import Letter
+
+from .database import database
 
 
 class CommandFailedError(Exception):
@@ -17,7 +18,7 @@ def postroom(*words: str) -> str:
     """Returns the command's output."""
     with contextlib.redirect_stdout(io.StringIO()) as output:
         try:
-            call_command("postroom", *words)
+            database.command(*words)
         except SystemExit as error:
             raise CommandFailedError(f"postroom {' '.join(words)}") from error
     return output.getvalue()

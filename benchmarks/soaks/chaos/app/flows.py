@@ -28,7 +28,7 @@ from benchmarks.soaks.chaos.programs import (
 )
 from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, StepFailed, flow
 
-from .models import Effect
+from .database import database
 from .queues import NODE, PLAN, repaired
 from .recording import PlannedError, recording_the_end
 
@@ -98,7 +98,10 @@ def _perform(run: Run | AsyncRun, program: Program, index: int, results: list[st
     steps = steps_of(program.flow, place, operation)
     tasks = [Task(step, operation.seconds, operation.trouble * (step is steps[-1]), list(results)) for step in steps]
     # An async flow calls both kinds of functions.
-    function = write_effect if operation.once else async_work if isinstance(run, AsyncRun) and index % 2 else work
+    is_async = isinstance(run, AsyncRun) and index % 2
+    function = async_work if is_async else work
+    if operation.once:
+        function = write_effect_async if is_async and PLAN.framework == "async-sqlalchemy" else write_effect
     if operation.kind in ("sleep", "wait"):
         write(Reached(time.monotonic(), program.flow, place))
     match operation.kind:
@@ -148,8 +151,15 @@ async def async_work(task: Task) -> str:
 
 def write_effect(task: Task) -> str:
     with _running(task) as run:
-        Effect.objects.create(run=run, event=task.step.name)
+        database.add_effect(run, task.step.name)
         time.sleep(task.seconds)
+    return task.step.name
+
+
+async def write_effect_async(task: Task) -> str:
+    with _running(task) as run:
+        await database.add_effect_async(run, task.step.name)
+        await asyncio.sleep(task.seconds)
     return task.step.name
 
 

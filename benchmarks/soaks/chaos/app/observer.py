@@ -4,10 +4,7 @@ import sys
 import time
 from collections import Counter
 
-import django
 import msgspec
-from django.core.management import call_command
-from django.db import Error, connection
 
 from benchmarks.apps.record import folder
 from benchmarks.soaks.chaos.history import History, Publish, State
@@ -15,13 +12,11 @@ from postroom import event_status, list_flows, queue_figures
 from postroom.errors import PostroomError
 from postroom.runtime.runtime import broker
 
-django.setup()
-
-from . import workers  # noqa: E402, F401 - event_status must know which workers keep results
-from .commands import CommandFailedError, dead_letters  # noqa: E402
-from .flows import FLOWS  # noqa: E402
-from .models import Committed, Effect  # noqa: E402
-from .queues import PLAN, QUEUES  # noqa: E402
+from . import workers  # noqa: F401 - event_status must know which workers keep results
+from .commands import CommandFailedError, dead_letters
+from .database import database
+from .flows import FLOWS
+from .queues import PLAN, QUEUES
 
 UNFINISHED = ("running", "waiting", "sleeping")
 QUEUES_OF_FLOWS = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
@@ -30,8 +25,8 @@ history = History(folder())
 
 
 def main() -> None:
-    call_command("migrate", run_syncdb=True, verbosity=0)
-    connection.close()
+    database.create_tables()
+    database.close()
     print("ready", flush=True)
     for line in sys.stdin:
         print(msgspec.json.encode(look_again_and_again(*line.split())).decode(), flush=True)
@@ -45,10 +40,10 @@ def look_again_and_again(request: str = "") -> State:
             if request == "hasten":
                 hasten()
             return look(request == "results")
-        except (Error, PostroomError, CommandFailedError) as error:
+        except (database.Error, PostroomError, CommandFailedError) as error:
             if time.monotonic() > deadline:
                 return State(time.monotonic(), left={f"the state cannot be read: {error!r}": 1})
-            connection.close()
+            database.close()
             time.sleep(1)
 
 
@@ -61,9 +56,7 @@ def hasten() -> None:
 def look(results: bool) -> State:
     state = State(time.monotonic())
     # In the order in which an event passes them, so that none is missed.
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT count(*) FROM postroom_outbox")
-        ((left,),) = cursor.fetchall()
+    ((left,),) = database.rows("SELECT count(*) FROM postroom_outbox")
     counts = {"in the outbox": left}
     for queue, figures in queue_figures(*QUEUES, *QUEUES_OF_FLOWS).items():
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
@@ -72,8 +65,8 @@ def look(results: bool) -> State:
     for queue in FLOWS:
         counts |= {f"{what} in {queue}": len(list_flows(queue, state=what)) for what in UNFINISHED}
     state.left = {what: count for what, count in counts.items() if count}
-    state.committed = set(Committed.objects.values_list("event", flat=True))
-    state.effects = dict(Counter(Effect.objects.values_list("event", flat=True)))
+    state.committed = {event for (event,) in database.rows("SELECT event FROM app_committed")}
+    state.effects = dict(Counter(event for (event,) in database.rows("SELECT event FROM app_effect")))
     kept = {workload.queue for workload in PLAN.workloads if workload.keep_results}
     ended = {*state.effects, *(letter.id for letter in state.dead)}
     for each in history.read():
@@ -92,9 +85,7 @@ def look(results: bool) -> State:
 def checkpoints() -> dict[str, list[str]]:
     """Reads the tables of results directly, because no command shows the rows of a flow that has ended."""
     query = "SELECT event, step FROM {} WHERE step <> ''"
-    with connection.cursor() as cursor:
-        cursor.execute(query.format("postroom_results"))
-        rows = list(cursor.fetchall())
+    rows = database.rows(query.format("postroom_results"))
     if (table := broker().results) is not None:
         rows += table(query.format("results"), (), False)
     dead = {each.id for queue in FLOWS for each in list_flows(queue, state="dead")}

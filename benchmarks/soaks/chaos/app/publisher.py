@@ -12,9 +12,6 @@ from functools import partial
 from random import Random
 from typing import Any
 
-import django
-from django.db import Error, connection, transaction
-
 from benchmarks.soaks.chaos.history import Answer, Cancel, Cancelled, Publish, write
 from benchmarks.soaks.chaos.programs import FLOW_QUEUES, FlowLoad, Operation, draw_program
 from benchmarks.soaks.chaos.workloads import Workload
@@ -28,12 +25,10 @@ from postroom import (
 )
 from postroom.errors import NotPublished, PostroomError
 
-django.setup()
-
-from . import workers  # noqa: E402, F401 - cancel_event must know which workers are once=True
-from .flows import NOTIFICATION, Program  # noqa: E402
-from .models import Committed  # noqa: E402
-from .queues import NODE, PLAN, QUEUES, Job  # noqa: E402
+from . import workers  # noqa: F401 - cancel_event must know which workers are once=True
+from .database import database
+from .flows import NOTIFICATION, Program
+from .queues import NODE, PLAN, QUEUES, Job
 
 PAUSE = 0.1
 """Seconds between the first steps. The pause grows, so that a long outage does not leave a backlog of minutes."""
@@ -73,9 +68,9 @@ def main() -> None:
             step(chance.choice(PLAN.workloads))
             if PLAN.flows:
                 step_of_flows(PLAN.flows)
-        except (Error, PostroomError) as error:
+        except (database.Error, PostroomError) as error:
             print(f"{time.monotonic():.3f} {error!r}", file=sys.stderr)
-            connection.close()
+            database.close()
         steps += 1
         time.sleep(chance.uniform(0, 2 * PAUSE * len(PLAN.publishers)) * (1 + steps / 100))
     for each in itertools.chain(*requeues.values()):
@@ -141,7 +136,7 @@ def publish_at_once(send: Send) -> str:
     event = next(ids)
     try:
         send(event)
-    except (Error, PostroomError) as error:
+    except (database.Error, PostroomError) as error:
         answer([event], "refused" if isinstance(error, NotPublished) else "unknown", error)
         raise
     answer([event], "committed")
@@ -152,12 +147,12 @@ def publish_in_transaction(send: Send, count: int) -> list[str]:
     """Returns the events that were committed. Some transactions are rolled back, and some savepoints."""
     events: list[str] = []
     try:
-        with transaction.atomic():
+        with database.atomic():
             for _ in range(count):
-                with contextlib.suppress(RollbackError), transaction.atomic():
+                with contextlib.suppress(RollbackError), database.atomic():
                     events.append(next(ids))
                     send(events[-1])
-                    Committed.objects.create(event=events[-1])
+                    database.add_committed(events[-1])
                     if chance.random() < 0.1:
                         answer([events.pop()], "rolled back")
                         raise RollbackError
@@ -168,7 +163,7 @@ def publish_in_transaction(send: Send, count: int) -> list[str]:
     except RollbackError:
         answer(events, "rolled back")
         return []
-    except (Error, PostroomError) as error:
+    except (database.Error, PostroomError) as error:
         answer(events, "unknown", error)
         raise
     answer(events, "committed")
@@ -186,20 +181,18 @@ def publish(workload: Workload, event: str) -> None:
         limits = chance.choice(SHORT_LIMITS)
         job.work, job.stubborn = 3600.0, "hard_timeout" in limits
     options = {"delay": delay, "urgent": urgent, **limits}
-    atomic = connection.in_atomic_block
+    atomic = database.in_transaction()
     write(Publish(time.monotonic(), event, NODE, workload.queue, job.key, transaction=atomic, hangs=hangs, **options))
     queue_json_publish(QUEUES[workload.queue], job, event_id=event, **options)
 
 
 def start_flow(queue: str, operations: list[Operation], event: str) -> None:
-    write(
-        Publish(time.monotonic(), event, NODE, queue, transaction=connection.in_atomic_block, operations=operations)
-    )
+    write(Publish(time.monotonic(), event, NODE, queue, transaction=database.in_transaction(), operations=operations))
     queue_json_publish(queue, Program(event, operations), event_id=event)
 
 
 def notify(queue: str, flow: str, value: str, event: str) -> None:
-    write(Publish(time.monotonic(), event, NODE, queue, value, transaction=connection.in_atomic_block, notifies=flow))
+    write(Publish(time.monotonic(), event, NODE, queue, value, transaction=database.in_transaction(), notifies=flow))
     notify_flow(queue, flow, NOTIFICATION, value, event_id=value)
 
 

@@ -8,14 +8,10 @@ import contextlib
 import sys
 import time
 
-import django
-
 from benchmarks.soaks.chaos.history import Requeue, write
 
-django.setup()
-
-from .commands import dead_letters, postroom  # noqa: E402
-from .queues import repaired  # noqa: E402
+from .commands import dead_letters, postroom
+from .queues import repaired
 
 
 def main(queue: str) -> None:

@@ -1,23 +1,23 @@
 """One worker for all queues, and the middleware that records its runs."""
 
+import asyncio
 import contextlib
 import os
 import secrets
-import threading
 import time
 from collections.abc import Iterator
+from contextvars import ContextVar
 
-from django.db import connection
-
-from benchmarks.soaks.chaos.history import Alive, Began, Trouble, result_of, write
+from benchmarks.soaks.chaos.history import Alive, Began, result_of, write
 from postroom import Bury, Event, TimeLimitReached, around_consume, assign_queue, current_event
 
 from . import flows  # noqa: F401 - it declares the flows
-from .models import Effect
+from .database import database
 from .queues import NODE, PLAN, QUEUES, Job, repaired
 from .recording import PlannedError, recording_the_end
 
-running = threading.local()
+running: ContextVar[str] = ContextVar("running")
+called: ContextVar[bool] = ContextVar("called", default=False)
 
 
 @around_consume
@@ -27,39 +27,44 @@ def recorded(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
         yield
         return
     (event,) = events
-    run = running.run = secrets.token_hex(6)
-    running.called = False
+    running.set(run := secrets.token_hex(6))
     write(Began(time.monotonic(), event.id, run, NODE, os.getpid(), event.attempt))
-    with recording_the_end(run, lambda: running.called):
+    with recording_the_end(run, called.get):
         yield
 
 
 def work(job: Job) -> str:
-    event = current_event()
-    running.called = True
+    called.set(True)
     end = time.monotonic() + job.work
     while (left := end - time.monotonic()) > 0:
         with contextlib.suppress(TimeLimitReached) if job.stubborn else contextlib.nullcontext():
             time.sleep(min(left, 0.1))
-            write(Alive(time.monotonic(), running.run))
+            write(Alive(time.monotonic(), running.get()))
+    event = fail_as_planned(job)
+    database.check_session(event)
+    database.add_effect(running.get(), event)
+    return result_of(event)
+
+
+async def work_async(job: Job) -> str:
+    """The worker of queues that are ``once=True`` in an async round. Their jobs are short, and never hang."""
+    called.set(True)
+    await asyncio.sleep(job.work)
+    write(Alive(time.monotonic(), running.get()))
+    event = fail_as_planned(job)
+    await database.add_effect_async(running.get(), event)
+    return result_of(event)
+
+
+def fail_as_planned(job: Job) -> str:
+    """Returns the event's id if this attempt is to succeed."""
+    event = current_event()
     if not repaired(event.id).exists():
         if job.buries:
             raise Bury("as planned")
         if event.attempt <= job.failures:
             raise PlannedError(f"attempt {event.attempt}")
-    check_session()
-    Effect.objects.create(run=running.run, event=event.id)
-    return result_of(event.id)
-
-
-def check_session() -> None:
-    """Leaves a setting in the session, and reports one that an earlier event has left."""
-    if connection.vendor != "postgresql" or connection.settings_dict["CONN_MAX_AGE"] or NODE in PLAN.pooled:
-        return
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT current_setting('lock_timeout'), set_config('lock_timeout', '1h', false)")
-        if cursor.fetchone()[0] == "1h":
-            write(Trouble(time.monotonic(), NODE, f"gave {current_event().id} the session of an earlier event"))
+    return event.id
 
 
 for workload in PLAN.workloads:
@@ -71,4 +76,4 @@ for workload in PLAN.workloads:
         recycle_events=workload.recycle_events,
         once=workload.once,
         keep_results=3600 if workload.keep_results else None,
-    )(work)
+    )(work_async if PLAN.is_async(workload) else work)
