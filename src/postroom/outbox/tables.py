@@ -76,12 +76,16 @@ def create(vendor: str, execute: Callable[[str], Sequence[Any]]) -> None:
 
     ``execute`` runs a statement and returns its rows, and its errors pass through. Processes may call this
     concurrently, but on PostgreSQL only inside a transaction."""
-    existing = {name for (name,) in execute(_EXISTING[vendor])}
-    missing = [table for table in TABLES if table not in existing]
-    if missing and vendor == "postgresql":
+    tables = missing(vendor, execute)
+    if tables and vendor == "postgresql":
         execute(_LOCK)
-    for statement in statements(vendor, missing):
+    for statement in statements(vendor, tables):
         execute(statement)
+
+
+def missing(vendor: str, execute: Callable[[str], Sequence[Any]]) -> list[str]:
+    existing = {name for (name,) in execute(_EXISTING[vendor])}
+    return [table for table in TABLES if table not in existing]
 
 
 def statements(vendor: str, tables: Iterable[str] = TABLES) -> list[str]:

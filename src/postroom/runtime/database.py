@@ -109,6 +109,8 @@ class TestRelay(Protocol):
     def take(self, transaction: Any, rows: Sequence[Any]) -> bool:
         """Keeps rows of ``outbox.rows`` until their transaction commits. If it returns False, insert them."""
 
-    def database(self) -> Any:
-        """Returns the Connection of SQLAlchemy that has the test's own transaction, or else the Engine in which the
-        test has published, or None."""
+    def database(self, binding: Any) -> Any:
+        """Returns the Connection or Engine of SQLAlchemy that the test uses instead of the bound one, or None."""
+
+    def on_loop(self, act: Callable[[], T]) -> T:
+        """Calls a function where it can use the test's async connections. Raises PostroomError."""

@@ -57,7 +57,7 @@ class Binding:
         """The application's blocking engine, or None if it has bound only an async one."""
         if self._sync is None:
             return None
-        engine: Engine = self._flask_engine() if self.flask_db is not None else _bind_of(self._sync).engine
+        engine: Engine = self._blocking_bind().engine
         return engine
 
     @property
@@ -93,6 +93,12 @@ class Binding:
     def is_in_memory(self) -> bool:
         """Whether the database is one of SQLite in memory, which other connections do not see."""
         return _in_memory(self.url)
+
+    def connections(self) -> list[Connection]:
+        """Returns the connections that a test has given to the bound factories in place of their engines."""
+        binds = [] if self._sync is None else [self._blocking_bind()]
+        binds += [] if self._async is None else [getattr(_bind_of(self._async), "sync_connection", None)]
+        return [each for each in binds if isinstance(each, Connection)]
 
     def new_session(self, **options: Any) -> Session:
         """Returns a new blocking session, from the application's factory if it has bound one."""
@@ -157,13 +163,15 @@ class Binding:
                 engines.append(engine if isinstance(engine, Engine) else engine.sync_engine)
         return engines
 
-    def _flask_engine(self) -> Any:
+    def _blocking_bind(self) -> Any:
+        if self.flask_db is None:
+            return _bind_of(self._sync)
         # The public attribute ``engine`` needs an application context, which Postroom's own threads do not have.
         by_app, flask = self._sync._app_engines, sys.modules["flask"]
         here = flask.current_app._get_current_object() if flask.has_app_context() else None
         for app in (here, self._app, *reversed(list(by_app))):
             if app is not None and None in by_app.get(app, ()):
-                return by_app[app][None].engine
+                return by_app[app][None]
         raise SettingsError("the bound Flask-SQLAlchemy has no default database yet: call db.init_app(app) first")
 
 

@@ -179,6 +179,11 @@ def in_thread(publish: Callable[[], None]) -> Awaitable[None]:
     return asyncio.shield(asyncio.get_running_loop().run_in_executor(None, copy_context().run, publish))
 
 
+def names() -> list[str]:
+    """Names everything that sessions hold."""
+    return [each.name for events in list(_held.values()) for each in events]
+
+
 def is_holding(use: Use) -> bool:
     return bool(_held.get(use))
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
+from sqlalchemy.util import concurrency
 
 from postroom.errors import PostroomError
 from postroom.extensions.inbox.cleanup import Execute
@@ -36,6 +37,8 @@ def current_session() -> Session:
 
     Raises LookupError anywhere else, and in an async function, which has ``current_async_session``."""
     session = _session("current_session")
+    if not isinstance(session, Session) and current().test_relay is not None and concurrency.in_greenlet():
+        return _blocking(session)  # the function is not async, but the test's connection is
     if not isinstance(session, Session):
         raise LookupError("the function that runs once is async: call current_async_session()")
     return session
@@ -87,6 +90,8 @@ class SQLAlchemyInbox(SQLInbox):
 
         uses = candidates(self._binding)
         if uses:
+            if current().test_relay is not None:  # ``start`` has not created the tables
+                connected(source_of(self._binding), bool)
             name = f"the record that cancels event {event_id} of queue {self._named!r}"
             held.hold(uses, held.Held(name, write, partial(self.recording, [event_id], bool), self._binding))
         return bool(uses)

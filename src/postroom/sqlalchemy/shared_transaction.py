@@ -222,10 +222,14 @@ class Guest(Connection):
     def _commit_impl(self) -> None:
         if self.closed:
             raise PostroomError("this session cannot commit, because the transaction of once has ended")
+        if self._has_events:  # a test's fixture listens
+            self.dispatch.commit(self)
         self.shared.commit(self)
 
     def _rollback_impl(self) -> None:
         if not self.closed:
+            if self._has_events:
+                self.dispatch.rollback(self)
             self.shared.roll_back(self)
 
     def _savepoint_impl(self, name: str | None = None) -> str:

@@ -11,9 +11,10 @@ from sqlalchemy.util import concurrency
 
 from postroom.errors import PostroomError
 from postroom.outbox.dialect import code_of
+from postroom.runtime.runtime import current
 
 from .binding import Binding
-from .tables import create_tables
+from .tables import create_tables, create_temporary_tables
 
 T = TypeVar("T")
 
@@ -26,6 +27,9 @@ _has_tables: WeakSet[Engine] = WeakSet()
 def source_of(binding: Binding) -> Engine | Connection:
     """Returns what this thread connects to. In a greenlet of SQLAlchemy that is the blocking facade of the async
     engine, whose calls do not block the event loop. A connection is one whose transaction belongs to a test."""
+    if (test_relay := current().test_relay) is not None and (its := test_relay.database(binding)) is not None:
+        source: Engine | Connection = its
+        return source
     if (engine := binding.async_engine) is not None and concurrency.in_greenlet():
         return engine.sync_engine
     return binding.blocking_engine
@@ -33,8 +37,10 @@ def source_of(binding: Binding) -> Engine | Connection:
 
 def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
     """Calls ``act`` with a connection to a database that has Postroom's tables."""
+    if (test_relay := current().test_relay) is not None and source.dialect.is_async and not concurrency.in_greenlet():
+        return test_relay.on_loop(lambda: connected(source, act))
     if isinstance(source, Connection):
-        make_tables(source)
+        create_temporary_tables(source)
         return act(source)
     if source not in _has_tables:
         make_tables(source)

@@ -1,6 +1,7 @@
 """Creates Postroom's tables through SQLAlchemy."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
@@ -26,14 +27,23 @@ def create_tables(bind: Connection | Engine) -> None:
             f"create_tables() takes an Engine or a Connection, not {type(bind).__name__}. In async code, write: "
             "async with engine.begin() as connection: await connection.run_sync(create_tables)"
         )
-
-    def execute(statement: str) -> Sequence[Any]:
-        result = bind.exec_driver_sql(statement)
-        return result.all() if result.returns_rows else ()
-
+    execute = partial(_execute, bind)
     if bind.dialect.name == "sqlite" and execute("PRAGMA application_id")[0][0] == APPLICATION:
         raise PostroomError(
             f"{bind.engine.url.database} is both the application's database and the broker, whose queues its "
             "transactions would lock: give the broker a file of its own, such as sqlite:///postroom.db"
         )
     tables.create(vendor_of(bind.dialect.name), execute)
+
+
+def create_temporary_tables(connection: Connection) -> None:
+    """Creates the missing tables for this connection only, which is in a test's transaction. Lasting ones would
+    commit it on MariaDB and MySQL, and make parallel tests wait for it on PostgreSQL."""
+    vendor, execute = vendor_of(connection.dialect.name), partial(_execute, connection)
+    for statement in tables.statements(vendor, tables.missing(vendor, execute)):
+        execute(statement.replace("CREATE TABLE", "CREATE TEMPORARY TABLE"))
+
+
+def _execute(connection: Connection, statement: str) -> Sequence[Any]:
+    result = connection.exec_driver_sql(statement)
+    return result.all() if result.returns_rows else ()

@@ -4,11 +4,12 @@ What a transaction publishes or cancels is kept in memory. A watcher tells when 
 ``commits_sqlalchemy`` has the one for SQLAlchemy, and ``commits_driver`` those for the connections of drivers.
 """
 
+import logging
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from postroom.outbox.rows import Row, Transaction
 from postroom.publish.publish import deliver
@@ -20,6 +21,10 @@ from .write import Write
 
 if TYPE_CHECKING:
     from .commits_sqlalchemy import SQLAlchemyWatcher
+
+log = logging.getLogger("postroom")
+
+T = TypeVar("T")
 
 
 class Commits:
@@ -33,7 +38,7 @@ class Commits:
         self._sqlite = SQLiteWatcher()
         self._mysql = HandedOver()
         self._sqlalchemy: SQLAlchemyWatcher | None = None
-        if "sqlalchemy.orm" in sys.modules:
+        if "sqlalchemy.orm" in sys.modules and hasattr(sys.modules["sqlalchemy"], "Connection"):  # version 2
             self._of_sqlalchemy()  # it also looks for the test's own transaction
 
     def take(self, transaction: Transaction, rows: Sequence[Row]) -> bool:
@@ -53,8 +58,11 @@ class Commits:
             self._writes.append(write)
         return True
 
-    def database(self) -> Any:
-        return None if self._sqlalchemy is None else self._sqlalchemy.database()
+    def database(self, binding: Any) -> Any:
+        return self._of_sqlalchemy().database(binding)
+
+    def on_loop(self, act: Callable[[], T]) -> T:
+        return self._of_sqlalchemy().on_loop(act)
 
     def publish(self) -> None:
         """Publishes everything that has been committed. Raises OutboxError."""
@@ -75,6 +83,12 @@ class Commits:
             for write in sorted(committed, key=committed.__getitem__):
                 for row in write.rows:
                     _publish(row)
+
+    def warn_of_held(self) -> None:
+        """Logs the events that wait for the commit of a session, which the test may not know that they joined."""
+        if (held := sys.modules.get("postroom.sqlalchemy.held")) is not None:
+            for name in held.names():
+                log.warning("drain() leaves out %s, because the session that it has joined has not committed", name)
 
     def end(self) -> None:
         self._at_end.close()

@@ -4,19 +4,29 @@ A write counts as committed when its connection commits, or when its session doe
 of tests, where sessions are bound to a connection whose own transaction is rolled back after the test.
 """
 
+import asyncio
 import weakref
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.session import _sessions
+from sqlalchemy.util import concurrency
 
+from postroom.errors import PostroomError
 from postroom.outbox.rows import Transaction
+from postroom.runtime.worker_loop import WorkerLoop, awaiting
 
 from .write import Write, next_number
+
+if TYPE_CHECKING:
+    from postroom.sqlalchemy.binding import Binding
+
+T = TypeVar("T")
 
 
 class SQLAlchemyWatcher:
@@ -25,6 +35,7 @@ class SQLAlchemyWatcher:
         self._connections: dict[Connection, _Watched] = {}
         self._engines: list[Engine] = []
         self._outer: list[Connection] = []
+        self._loop: asyncio.AbstractEventLoop | None = None
         for session in list(_sessions.values()):  # fixtures may have begun them
             for connection in _connections_of(session):
                 self._began(session, None, connection)
@@ -39,26 +50,44 @@ class SQLAlchemyWatcher:
             write.commit()
             return
         if connection not in self._connections:
-            watched = self._connections[connection] = _Watched()
+            watched = self._connections[connection] = _Watched(getattr(connection, "after_real_commit", None))
             for name in ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"):
                 event.listen(connection, name, getattr(watched, name))
                 self._at_end.callback(event.remove, connection, name, getattr(watched, name))
-        if all(engine.dialect is not connection.dialect for engine in self._engines):
+        if all(each.dialect is not connection.dialect for each in self._engines):
             self._engines.append(connection.engine)
             self._listen(connection.engine, "handle_error", self._failed)
         session = transaction.connection
         self._connections[connection].open[write] = weakref.ref(session) if session is not connection else None
 
-    def database(self) -> Connection | Engine | None:
-        """Returns the connection that the test's sessions are bound to, or else the engine of the first write."""
-        outer = (each for each in self._outer if not each.closed and each.in_transaction())
-        return next(outer, None) or next(iter(self._engines), None)
+    def database(self, binding: "Binding") -> Connection | Engine | None:
+        """Returns the connection that the test's sessions are bound to. Without one, returns the test's engine if it
+        has published in that and never in the bound one."""
+        is_async = binding.async_engine is not None and concurrency.in_greenlet()
+        outer = [each for each in [*binding.connections(), *self._outer] if not each.closed and each.in_transaction()]
+        if outer:
+            return min(outer, key=lambda each: (each.dialect.is_async != is_async, not binding.owns(each)))
+        if any(binding.owns(each) for each in self._engines):
+            return None
+        return min(self._engines, key=lambda each: each.dialect.is_async != is_async, default=None)
+
+    def on_loop(self, act: Callable[[], T]) -> T:
+        loop = awaiting.get() or self._loop
+        if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
+            raise PostroomError(
+                "this test's database connection is async, so only its event loop can record what runs once: write "
+                "an async test, and await adrain()"
+            )
+        from .async_connection import call_with  # only async applications have greenlet
+
+        return call_with(WorkerLoop(loop), act)
 
     def _listen(self, target: Any, name: str, listener: Any) -> None:
         event.listen(target, name, listener)
         self._at_end.callback(event.remove, target, name, listener)
 
     def _began(self, session: Session, transaction: Any, connection: Connection) -> None:
+        self._loop = asyncio._get_running_loop() or self._loop
         if _connections_of(session).get(connection) and connection not in self._outer:
             self._outer.append(connection)
 
@@ -85,9 +114,12 @@ def _connections_of(session: Session) -> dict[Connection, bool]:
 
 
 class _Watched:
-    """The transaction of one connection. Its events come before the statements that they announce."""
+    """The transaction of one connection. Its events come before the statements that they announce.
 
-    def __init__(self) -> None:
+    ``later`` is given if the connection takes part in the transaction of ``once``, whose commit calls its items."""
+
+    def __init__(self, later: list[Callable[[], None]] | None) -> None:
+        self._later = later
         self.open: dict[Write, weakref.ref[Session] | None] = {}
         self._savepoints: list[int] = []  # only those that began after the first write
         self._committing: list[Write] = []
@@ -102,7 +134,10 @@ class _Watched:
             self.rollback()
         self._committing = list(self.open)
         for write in self._committing:
-            write.commit()
+            if self._later is None:
+                write.commit()
+            else:
+                self._later.append(write.commit)
         self.open, self._savepoints = {}, []
 
     def rollback(self, *_: Any) -> None:
@@ -130,7 +165,7 @@ class _Watched:
 
     def session_committed(self, session: Session) -> None:
         for write, its in self.open.items():
-            if not self._aborted and (its is None or its() is session):
+            if self._later is None and not self._aborted and (its is None or its() is session):
                 write.commit()
 
     def session_rolled_back(self) -> None:

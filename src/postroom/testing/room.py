@@ -108,6 +108,7 @@ class Room:
             raise PostroomError("drain() would block the running event loop: await adrain() instead")
         load_workers()
         self._commit()
+        self.commits.warn_of_held()
         return self._drain(raises, timeouts=timeouts)
 
     def _drain(self, raises: bool, only: str | None = None, timeouts: bool = True) -> Drained:
