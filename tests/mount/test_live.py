@@ -60,15 +60,15 @@ def test_a_user_receives_what_was_missed_and_nothing_of_others(site: Site) -> No
     off_the_loop(receives_in_order, site)
 
 
-def test_it_works_under_gevent(stage: Stage) -> None:
+def test_under_gevent_all_but_the_server_works(stage: Stage) -> None:
     site = Site(stage, "gevent")
-    off_the_loop(receives_in_order, site)
     with site.client("root") as root:
-        assert root.get("/queues/").status_code == 200
-        event = {"queue": "mounted_notes", "id": "1:gevent", "payload": {}}
-        assert root.get("/live/token").is_success
-        assert root.post("/live/", json=event).status_code == 202
+        for address in ("/queues/", "/live/live.js", "/live/token"):
+            assert root.get(address).status_code == 200
+        assert root.get("/live/").status_code == 500
     assert stage.stop(site.process) == 0
+    assert "cannot run beside gevent: run postroom live" in stage.log(site.process)
+    stage.meant_to_stumble(site.process)
 
 
 def test_who_may_not_is_refused(site: Site) -> None:

@@ -11,7 +11,7 @@ import msgspec
 from postroom.errors import SettingsError
 from postroom.runtime import runtime
 from postroom.settings import PARSERS
-from postroom.threads import in_background, new_lock
+from postroom.threads import in_background, new_lock, patched_by_gevent
 
 from .route import Request, Response, plain
 from .users import id_of, logged_in
@@ -40,6 +40,13 @@ class Live:
 
     def answer(self, request: Request) -> Future[Response]:
         """Passes a request to this process's server. A fork, other settings or a test's runtime get a new one."""
+        if request.path == "/live.js":
+            return in_background(_script)
+        if patched_by_gevent():
+            raise SettingsError(
+                "live events need an event loop of asyncio, which cannot run beside gevent: run postroom live, and "
+                "give its address as the setting live_url"
+            )
         from .live_server import MountedServer
 
         wanted = os.getpid(), runtime.current(), runtime.current().configuration.version
@@ -84,6 +91,13 @@ class Live:
         if secret is None:
             raise SettingsError("live events need a secret that signs the tokens: write mount_live(…, secret=…)")
         return secret
+
+
+def _script() -> Response:
+    from postroom.live.hub import MODULE, MODULE_HEADERS
+
+    headers = {"Content-Type": "text/javascript; charset=utf-8", **MODULE_HEADERS}
+    return Response(200, list(headers.items()), MODULE.read_bytes())
 
 
 def _listed(request: Request, function: Callable[[Any], Any]) -> list[Any]:

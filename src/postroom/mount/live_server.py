@@ -21,7 +21,7 @@ from postroom import threads
 from postroom.live import from_browsers
 from postroom.live.connections import Kind
 from postroom.live.from_browsers import Refused
-from postroom.live.hub import BROKER_LOST, MODULE, MODULE_HEADERS, RECONNECT, STOPS, Hub
+from postroom.live.hub import BROKER_LOST, RECONNECT, STOPS, Hub
 from postroom.live.token import COOKIE, Claims
 from postroom.runtime import runtime
 
@@ -94,9 +94,6 @@ class MountedServer:
         yield
 
     async def _answer(self, request: Request) -> Response:
-        if request.path == "/live.js":
-            headers = {"Content-Type": "text/javascript; charset=utf-8", **MODULE_HEADERS}
-            return Response(200, list(headers.items()), MODULE.read_bytes())
         if request.path not in ("/", "/health"):
             return plain(404, "There is no such page.")
         await self._admits.wait()

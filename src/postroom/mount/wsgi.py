@@ -2,13 +2,10 @@
 
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import Future
 from contextvars import copy_context
 from http import HTTPStatus
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
-
-from postroom.threads import gate
 
 from .route import MAX_BODY, METHODS, Request, Response, Route, plain
 
@@ -50,16 +47,7 @@ def answer(route: Route, environ: WSGIEnvironment, began: float, user: Any, body
         began,
         user,
     )
-    return _result(route.answer(request))
-
-
-def _result(future: Future[Response]) -> Response:
-    """Waits in a way that a native thread can end, also under gevent."""
-    done = gate()
-    future.add_done_callback(lambda _: done.open())
-    while not done.wait(60.0):  # every answer has its own deadlines
-        pass
-    return future.result()
+    return route.answer(request).result()
 
 
 def _matches(route: Route, path: str) -> bool:
