@@ -16,11 +16,11 @@ from .story import Story
 HOW_TO = ROOT / "docs" / "how-to"
 FOREIGN = HOW_TO / "foreign-programs.md"
 RABBITMQ = HOW_TO / "rabbitmq.md"
-POSTGRESQL = HOW_TO / "postgresql.md"
+ON_POSTGRESQL = (HOW_TO / "postgresql.md", HOW_TO / "fastapi.md", HOW_TO / "flask.md")
 TASKS = HOW_TO / "django-tasks.md"
 IN_A_BROWSER = (HOW_TO / "live-pages.md", HOW_TO / "push.md")  # test_live_page and test_push_page have them
 ON_RABBITMQ = (FOREIGN, RABBITMQ)
-ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, POSTGRESQL, TASKS)
+ELSEWHERE = (*ON_RABBITMQ, *IN_A_BROWSER, *ON_POSTGRESQL, TASKS)
 RUNNABLE = [page for page in pages() if page not in ELSEWHERE and any(block.run for block in blocks(page))]
 
 
@@ -55,10 +55,11 @@ def test_the_first_steps_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) ->
 
 
 @pytest.mark.postgres
-def test_queues_in_postgresql(tmp_path: Path, postgres_server: Postgres) -> None:
+@pytest.mark.parametrize("page", ON_POSTGRESQL, ids=name)
+def test_queues_in_postgresql(page: Path, tmp_path: Path, postgres_server: Postgres) -> None:
     server = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres_server.port), "PGUSER": OWNER}
     try:
-        Story(tmp_path, **server).tell(list(blocks(POSTGRESQL)))
+        Story(tmp_path, **server).tell(list(blocks(page)))
     finally:
         postgres_server.drop("shop")
 
