@@ -18,7 +18,6 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from postroom.brokers.base import Broker, ConnectionTarget, Transactions
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.django_guard import in_a_test
-from postroom.outbox.rows import place_of
 from postroom.runtime.runtime import connect, current, override, settings
 from postroom.url import in_namespace
 
@@ -123,12 +122,6 @@ def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | 
             _close_elsewhere()
         broker = _elsewhere.setdefault(place, _broker_at(its_alias, place))
     return broker.transactions
-
-
-def holds_the_queues(connection: Any) -> bool:
-    """Returns whether this open connection leads to the PostgreSQL database that is the broker."""
-    transactions = current().transactions()
-    return transactions is not None and transactions.is_at(place_of(connection.connection))
 
 
 def _broker_at(its_alias: str, place: ConnectionTarget) -> Broker:

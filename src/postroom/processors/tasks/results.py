@@ -13,8 +13,6 @@ from django.db import connections, router
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from postroom.django.database_broker import holds_the_queues
-
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult
 
@@ -106,20 +104,6 @@ def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None
     ).save(force_insert=new)
 
 
-def save_success(result: "TaskResult[Any, Any]", keep: float) -> None:
-    """Stores the result of a task whose event is acknowledged next.
-
-    If the broker is this database, the statement does not wait for the disk. PostgreSQL writes its log in order, so a
-    crash or a failover that loses the result loses the acknowledgement too, and the task runs again."""
-    database = connections[router.db_for_write(StoredResult)]
-    if keep > 0 and _commits_each_statement(database) and holds_the_queues(database):
-        with database.cursor() as cursor:
-            cursor.execute(f"{_UPDATE} RETURNING {_NO_WAIT}", [*_changing(result, keep), result.id])
-            if cursor.rowcount:
-                return
-    save(result, keep)
-
-
 def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     """Stores a running result without reading its row first, and gives it the row's ``enqueued_at``. Returns False
     and stores nothing if the row is not as ``enqueue`` has left it, or the database is not PostgreSQL.
@@ -127,7 +111,8 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     The statement does not wait for the disk. If the server crashes before its next commit, the task is READY again,
     and its event is still in the queue."""
     database = connections[router.db_for_write(StoredResult)]
-    if not _commits_each_statement(database):
+    # In a transaction, the setting would apply to what the task writes too.
+    if database.vendor != "postgresql" or not database.get_autocommit():
         return False
     task = result.task
     enqueued: list[Any] = [result.id, result.backend, task.queue_name, task.module_path, task.priority]
@@ -137,11 +122,6 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     if row is not None:
         change(result, enqueued_at=row[0])
     return row is not None
-
-
-def _commits_each_statement(database: Any) -> bool:
-    """Returns whether ``_NO_WAIT`` may be used. In a transaction it would apply to what the task writes too."""
-    return bool(database.vendor == "postgresql" and database.get_autocommit())
 
 
 def _changing(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:

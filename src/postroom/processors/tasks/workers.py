@@ -38,7 +38,6 @@ from .results import (
     new_result,
     save,
     save_first_start,
-    save_success,
     task_at,
     with_options,
 )
@@ -65,7 +64,7 @@ def run_task(event: TaskCall) -> None:
         _fail(result, error, meta.attempt, task_queue)
         raise
     change(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=returned)
-    save_success(result, task_queue.backend.keep)
+    save(result, task_queue.backend.keep)
     task_finished.send_robust(type(task_queue.backend), task_result=result)
 
 
