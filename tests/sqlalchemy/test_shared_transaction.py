@@ -1,19 +1,34 @@
 """Code that applications already have cannot break ``once=True``, whichever sessions it opens, commits or closes."""
 
 import asyncio
+import gc
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import copy_context
+from itertools import count
+from types import FrameType
 from typing import Any
 
 import flask
 import pytest
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, insert, select
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import await_only
 
-from postroom import Queue, acancel_event, assign_queue, cancel_event, flow, queue_json_publish
+from postroom import (
+    Queue,
+    Retry,
+    TimeLimitReached,
+    Worker,
+    acancel_event,
+    assign_queue,
+    cancel_event,
+    flow,
+    queue_json_publish,
+)
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import registry
 from postroom.runtime import runtime
@@ -308,3 +323,59 @@ def test_the_session_is_only_where_it_can_be_used(app: Ledger) -> None:
         current_async_session()
     with pytest.raises(LookupError, match=r"call current_async_session\(\)"):
         once(app, current_session)
+
+
+@only_async
+def test_an_async_class_runs_once(app: Ledger, postroom: Room) -> None:
+    @assign_queue(Queue("books", int), once=True)
+    class Books(Worker[int]):
+        async def consume(self, event: int) -> None:
+            current_async_session().add(Entry(number=event))
+
+    for _ in range(2):
+        queue_json_publish("books", 1, event_id="A")
+    postroom.drain()
+    assert app.entries() == [1]
+
+
+@blocking
+def test_an_event_that_gets_no_connection_is_put_off(app: Ledger) -> None:
+    app.bind(pool_size=1, max_overflow=0, pool_timeout=0.01)
+    with app.engine.connect(), pytest.raises(Retry, match="has no free connection"):
+        once(app, list)
+
+
+@blocking
+def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
+    """At each call in turn. The only connection must come back without the help of the garbage collector."""
+    app.bind(pool_size=1, max_overflow=0, pool_timeout=1, connect_args={"timeout": 1})
+    event.listen(app.engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous=OFF"))
+    inbox = runtime.current().database.inbox("q", None)
+    inbox.start()
+
+    def book(number: int, strike: int) -> None:
+        calls = count(1)
+
+        def trace(frame: FrameType, *_: object) -> None:
+            if frame.f_globals.get("__name__", "").startswith(("postroom.", "contextlib")) and next(calls) == strike:
+                raise TimeLimitReached("here")
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            inbox.recording([str(number)], lambda _: app.session().add(Entry(number=number)))
+        finally:
+            sys.settrace(before)
+
+    gc.disable()
+    try:
+        for strike in count(1):
+            # If it strikes in a listener, SQLAlchemy may raise an error of its own in its place.
+            with suppress(TimeLimitReached, InvalidRequestError):
+                copy_context().run(book, 2 * strike, strike)
+                break
+            copy_context().run(book, 2 * strike + 1, 0)
+    finally:
+        gc.enable()
+    assert strike > 30
+    assert app.entries() == sorted(int(each) for (each,) in app.sql("SELECT event_id FROM postroom_inbox"))
