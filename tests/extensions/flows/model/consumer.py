@@ -2,12 +2,14 @@
 
 Workers are run by the real executor's functions, and verdicts come from the real policy."""
 
+from contextlib import closing
 from dataclasses import dataclass
 
 from postroom.brokers.memory import QueuedEvent, copied
 from postroom.executor import burial
 from postroom.executor.async_worker import consume_here
 from postroom.executor.consume import consume_one
+from postroom.executor.lifespans import Lifespans
 from postroom.executor.protocol import SENT, Failed, Item, Scoreboard, new_scoreboard_file
 from postroom.executor.report import Report
 from postroom.executor.runner import QueueRunner
@@ -15,6 +17,7 @@ from postroom.executor.slot import Slot
 from postroom.policy import verdict as policy
 from postroom.queues import registry
 from postroom.queues.assign import WorkerKind
+from postroom.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.wire import headers as h
 
 
@@ -105,7 +108,10 @@ class Consumer:
             report, slot = Report(runner, scoreboard, outcomes.append), Slot(scoreboard)
             if runner.kind == WorkerKind.ASYNC:
                 scoreboard.mark_all([1], SENT)
-                consume_here(report, [item], slot)
+                # Each delivery stands for a process, which may be frozen while others go on.
+                current_loop.set(loop := WorkerLoop())
+                with closing(loop.loop), closing(loop):
+                    consume_here(report, [item], slot)
             else:
                 consume_one(report, item, slot, True)
         finally:
@@ -125,7 +131,7 @@ class Consumer:
     def call_hooks(self, delivery, verdict):
         """Calls the ``on_buried`` hooks, as a consumer does before it buries an event. The burial waits for the end
         of an outage, and the hooks are then called again."""
-        for error in burial.notify(delivery.queue, copied(delivery.message, verdict.headers)):
+        for error in burial.notify(delivery.queue, copied(delivery.message, verdict.headers), Lifespans()):
             self.journal.check_alive()
             self.journal.require(self.journal.actor.offline, f"on_buried has raised {error!r}")
             self.journal.actor.offline = False
