@@ -5,11 +5,11 @@ import contextlib
 import os
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 
-from benchmarks.soaks.chaos.history import Alive, Began, result_of, write
-from postroom import Bury, Event, TimeLimitReached, around_consume, assign_queue, current_event
+from benchmarks.soaks.chaos.history import Alive, Began, Trouble, result_of, write
+from postroom import Bury, Event, TimeLimitReached, Worker, around_consume, assign_queue, current_event, lifespan
 
 from . import flows  # noqa: F401 - it declares the flows
 from .database import database
@@ -18,6 +18,20 @@ from .recording import PlannedError, recording_the_end
 
 running: ContextVar[str] = ContextVar("running")
 called: ContextVar[bool] = ContextVar("called", default=False)
+
+
+if PLAN.framework == "async-sqlalchemy":
+
+    @lifespan
+    async def home() -> AsyncIterator[tuple[int, asyncio.AbstractEventLoop]]:
+        yield os.getpid(), asyncio.get_running_loop()
+
+    @around_consume
+    async def at_home(queue: str, events: tuple[Event, ...]) -> AsyncIterator[None]:
+        """Surrounds plain and async workers alike, and reports a lifespan of another process or loop."""
+        if home.state != (os.getpid(), asyncio.get_running_loop()):
+            write(Trouble(time.monotonic(), NODE, f"ran {events[0].id} outside its lifespan"))
+        yield
 
 
 @around_consume
@@ -46,14 +60,16 @@ def work(job: Job) -> str:
     return result_of(event)
 
 
-async def work_async(job: Job) -> str:
+class AsyncWork(Worker[Job]):
     """The worker of queues that are ``once=True`` in an async round. Their jobs are short, and never hang."""
-    called.set(True)
-    await asyncio.sleep(job.work)
-    write(Alive(time.monotonic(), running.get()))
-    event = fail_as_planned(job)
-    await database.add_effect_async(running.get(), event)
-    return result_of(event)
+
+    async def consume(self, job: Job) -> str:
+        called.set(True)
+        await asyncio.sleep(job.work)
+        write(Alive(time.monotonic(), running.get()))
+        event = fail_as_planned(job)
+        await database.add_effect_async(running.get(), event)
+        return result_of(event)
 
 
 def fail_as_planned(job: Job) -> str:
@@ -76,4 +92,4 @@ for workload in PLAN.workloads:
         recycle_events=workload.recycle_events,
         once=workload.once,
         keep_results=3600 if workload.keep_results else None,
-    )(work_async if PLAN.is_async(workload) else work)
+    )(AsyncWork if PLAN.is_async(workload) else work)
