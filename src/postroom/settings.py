@@ -13,6 +13,8 @@ DEFAULT_BROKER = "sqlite:///postroom.db"
 DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
+CELERY_PREFIX: Final = "celery."
+"""Begins the names of the queues that stand for Celery's."""
 WORKERS = "workers"
 RELAY = "relay"
 LIVE = "live"
@@ -42,6 +44,7 @@ class Settings(Struct):
     live_audiences: str | None = None
     live_queues: str | None = None
     alerts: str | None = None
+    celery: str | None = None
     base_dir: str = ""
     sources: dict[str, str] = {}
 

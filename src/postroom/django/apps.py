@@ -11,7 +11,7 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
 from postroom.errors import DeclarationError
-from postroom.queues.discovery import load_submodule
+from postroom.queues.discovery import load_celery, load_submodule
 from postroom.runtime.runtime import current
 
 from . import database_broker, manage
@@ -35,6 +35,7 @@ def import_workers() -> None:
     """Imports ``workers`` of every installed app, and lets their exceptions through. Only consumers need that, and
     processes that publish to a queue which only a worker declares."""
     _import("workers")
+    load_celery()
 
 
 def _import(name: str) -> None:

@@ -4,12 +4,13 @@ import importlib
 import importlib.util
 import inspect
 import pkgutil
+import re
 from types import ModuleType
 from typing import Any
 
 from postroom.errors import DeclarationError, did_you_mean
 from postroom.runtime.runtime import current
-from postroom.settings import DJANGO
+from postroom.settings import CELERY_PREFIX, DJANGO
 
 _created: dict[tuple[ModuleType, str], object] = {}
 """The applications that factories have returned. A command may load its application several times."""
@@ -40,6 +41,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
     if hasattr(module, "__path__"):
         for submodule in ("queues", "workers"):
             load_submodule(name, submodule)
+    load_celery()
     return module
 
 
@@ -49,6 +51,29 @@ def load_configured() -> None:
     app = current().configuration.app()
     if app is not None:
         load(app, calls_factory=False)
+    load_celery()
+
+
+def load_celery() -> None:
+    """Imports the Celery application that the settings name, if they name one, and declares its queues."""
+    name = current().configuration.celery()
+    if name is None:
+        return
+    if importlib.util.find_spec("celery") is None:
+        raise DeclarationError(
+            f"the setting celery is {name!r}, but Celery is missing: pip install 'postroom[celery]'"
+        )
+    importlib.import_module("postroom.celery.application").load(name)
+
+
+def celery_queue(name: str) -> str:
+    """Returns the name of the queue that stands for Celery's queue ``name``. A character that Postroom does not allow
+    there is replaced by its code, so ``mail:eu`` becomes ``celery.mail-3a-eu``."""
+    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _code_of, name, flags=re.ASCII)
+
+
+def _code_of(character: re.Match[str]) -> str:
+    return f"-{character[0].encode().hex()}-"
 
 
 def _application(module: ModuleType, target: str) -> object:

@@ -105,6 +105,11 @@ class Configuration:
         app, _ = self._given("app")
         return None if app is None else str(app)
 
+    def celery(self) -> str | None:
+        """Returns this one setting, like ``app``."""
+        celery, _ = self._given("celery")
+        return None if celery is None else str(celery)
+
     def awaits_database(self) -> bool:
         """Returns whether the broker is the database of an application that has not named it yet."""
         broker, _ = self._given("broker")
@@ -151,4 +156,6 @@ class Configuration:
         ):
             if value is not None:
                 return value, source
+        if name == "app" and self.database is None and (celery := os.environ.get("POSTROOM_CELERY")):
+            return celery.partition(":")[0], "environment (POSTROOM_CELERY)"
         return None, "default"

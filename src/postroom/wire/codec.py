@@ -240,7 +240,9 @@ def has_nan(value: Any) -> bool:
         return any(map(has_nan, value))
     if hasattr(value, "model_dump"):
         return has_nan(value.model_dump())
-    if hasattr(value, "__struct_fields__") or hasattr(value, "__dataclass_fields__"):
+    if isinstance(value, msgspec.Struct):  # ``to_builtins`` would refuse a field that is Raw
+        return has_nan(msgspec.structs.astuple(value))
+    if hasattr(value, "__dataclass_fields__"):
         return has_nan(msgspec.to_builtins(value))
     return False
 

@@ -1,0 +1,59 @@
+"""Finds the Celery application that the setting ``celery`` names, and assigns a worker to its queues."""
+
+import os
+import sys
+
+from celery import Celery
+from celery.app.utils import find_app
+
+from postroom.errors import SettingsError
+from postroom.runtime.runtime import current
+
+from .extension import CeleryExtension
+from .queues import names, queue_of
+
+
+def load(name: str) -> None:
+    """Imports the application and its tasks, and declares their queues. Further calls do nothing. Raises
+    SettingsError, and whatever the imports raise."""
+    extensions = current().extensions
+    if any(isinstance(each, CeleryExtension) for each in extensions.installed):
+        return
+    app = find(name)
+    extensions.install(
+        extension := CeleryExtension(app)
+    )  # first, because Celery runs Django's checks, which call this
+    try:
+        app.loader.import_default_modules()
+        app.finalize(auto=True)
+        for each in names(app):
+            extension.declare(queue_of(each).name)
+    except BaseException:
+        extensions.installed.remove(extension)
+        raise
+
+
+def find(name: str) -> Celery:
+    """Returns the application that ``celery -A NAME`` would use. Raises SettingsError."""
+    advice = 'give what follows "celery -A", such as "proj.celery:app"'
+    try:
+        app = find_app(name)
+    except (ModuleNotFoundError, AttributeError) as error:
+        missing = error.name or ""
+        if missing not in (*name.replace(":", ".").split("."), name.partition(":")[0], "celery"):
+            raise
+        raise SettingsError(f"the setting celery is {name!r}, but {error}: {advice}") from None
+    if not isinstance(app, Celery):
+        raise SettingsError(f"the setting celery is {name!r}, which is no Celery application: {advice}")
+    return app
+
+
+def apply_settings() -> None:
+    """Sets Django up if this process belongs to a project and has not done so, as ``celery call`` and scripts have
+    not. Without the project's settings, tasks would go to the default broker."""
+    if current().database is None and os.environ.get("DJANGO_SETTINGS_MODULE") and "django" in sys.modules:
+        import django
+        from django.apps import apps
+
+        if not apps.ready and not apps.loading:
+            django.setup()
