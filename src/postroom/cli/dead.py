@@ -1,8 +1,9 @@
 """Lists, shows, requeues or drops dead letters.
 
 ``dead`` counts them by queue and error. ``dead list Q`` lists those of a queue. ``dead show Q ID`` shows one with its
-payload and traceback. ``dead requeue Q`` and ``dead drop Q`` take ids, ``--error TEXT``, ``--payload TEXT`` or
-``--all``. A unique prefix of an id is enough. With ``--error`` or ``--payload`` you can omit Q to search all queues.
+payload and traceback. ``dead requeue Q`` and ``dead drop Q`` take ids, ``--error TEXT``, ``--payload TEXT``,
+``--name NAME`` or ``--all``. A unique prefix of an id is enough. With ``--error``, ``--payload`` or ``--name`` you
+can omit Q to search all queues.
 """
 
 import sys
@@ -12,9 +13,9 @@ import msgspec
 
 from postroom.brokers.base import Broker, SweepAction
 from postroom.operate import dead
-from postroom.operate.formatting import count, counted, first_line, moment, payload, payload_fields
+from postroom.operate.formatting import count, counted, first_line, moment, named, payload, payload_fields
 from postroom.printable import json_line, safe, safe_lines
-from postroom.queues.dead_letter import letter
+from postroom.queues.dead_letter import Letter, letter
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -36,6 +37,9 @@ def add_arguments(parser: Any) -> None:
     parser.add_argument("ids", metavar="ID", nargs="*", help="the ids of dead letters")
     parser.add_argument("--error", metavar="TEXT", help="dead letters whose reason or last error contains TEXT")
     parser.add_argument("--payload", metavar="TEXT", help="dead letters whose payload contains TEXT")
+    parser.add_argument(
+        "--name", dest="event_name", metavar="NAME", help="dead letters with this name; * stands for any text"
+    )
     parser.add_argument("--all", action="store_true", help="all dead letters of the queue (requeue, drop)")
     parser.add_argument(
         "-n",
@@ -60,9 +64,10 @@ def run(args: Any) -> int:
 
 def _check_arguments(args: Any) -> None:
     texts = (args.error is not None) + (args.payload is not None)
-    if args.name is None and args.action != "list" and (args.action == "show" or args.all or not texts):
+    filtered = bool(texts) or args.event_name is not None
+    if args.name is None and args.action != "list" and (args.action == "show" or args.all or not filtered):
         raise UsageError(f"which queue? postroom dead {args.action} Q …; postroom dead list shows all queues")
-    ways = bool(args.ids) + bool(args.all) + texts
+    ways = bool(args.ids) + bool(args.all) + (texts or filtered)
     if args.action == "list" and (args.ids or args.all):
         raise UsageError("dead list takes no ids: use --error TEXT, --payload TEXT and -n N to list fewer")
     if args.action == "list" and texts > 1:
@@ -71,20 +76,22 @@ def _check_arguments(args: Any) -> None:
         raise UsageError("dead show takes the id of one letter, or its beginning")
     if args.action in ("requeue", "drop") and ways != 1:
         raise UsageError(
-            f"which letters? dead {args.action} takes ids, --error TEXT, --payload TEXT or --all, one of the four"
+            f"which letters? dead {args.action} takes ids, --error TEXT, --payload TEXT or --all, one of the four; "
+            "--name NAME goes alone or with a TEXT"
         )
 
 
 def _chooser(args: Any) -> dead.Chooser:
-    """Returns the filter for ``--error``, ``--payload`` or ``--all``. Ids are handled separately."""
-    if args.error is not None:
-        return dead.with_error(args.error)
-    return dead.everything if args.payload is None else dead.with_payload(args.payload)
+    """Returns the filter for ``--error``, ``--payload``, ``--name`` or ``--all``. Ids are handled separately."""
+    given = (dead.with_name, args.event_name), (dead.with_error, args.error), (dead.with_payload, args.payload)
+    choosers = [chooser(text) for chooser, text in given if text is not None]
+    return lambda message: all(choose(message) for choose in choosers)
 
 
 def _with_text(args: Any) -> str:
     text = args.payload if args.error is None else args.error
-    return "" if text is None else f" with {text!r}"
+    name = "" if args.event_name is None else f" named {args.event_name!r}"
+    return name if text is None else f"{name} with {text!r}"
 
 
 def _list(broker: Broker, args: Any) -> int:
@@ -97,7 +104,7 @@ def _list(broker: Broker, args: Any) -> int:
         for each in letters:
             print(json_line(each))
         return 0
-    rows = [[safe(each.id), moment(each.died), count(each.attempts), first_line(each.reason)] for each in letters]
+    rows = [[safe(each.id), moment(each.died), count(each.attempts), _reason(each)] for each in letters]
     shown = table(("ID", "DIED", "ATTEMPTS", "REASON"), rows, right=(2,), fit=True)
     print(shown or f"{args.name} has no dead letters{_with_text(args)}")
     if total > len(letters):
@@ -116,7 +123,7 @@ def _list_groups(broker: Broker, args: Any, chooser: dead.Chooser) -> int:
             print(json_line(fields))
         return 0
     rows = [
-        [safe(each.queue), count(each.count), moment(each.latest.died), first_line(each.latest.reason)]
+        [safe(each.queue), count(each.count), moment(each.latest.died), _reason(each.latest)]
         for each in groups[: args.n]
     ]
     shown = table(("QUEUE", "LETTERS", "LATEST", "ITS REASON"), rows, right=(1,), fit=True)
@@ -124,6 +131,10 @@ def _list_groups(broker: Broker, args: Any, chooser: dead.Chooser) -> int:
     if len(groups) > args.n:
         print(f"{count(args.n)} of {count(len(groups))} errors; -n N shows more")
     return 0
+
+
+def _reason(its: Letter) -> str:
+    return named(its.name, first_line(its.reason))
 
 
 def _show(broker: Broker, args: Any) -> int:
@@ -148,6 +159,7 @@ def _page(message: Message) -> str:
     dead_letter = letter(message, message.headers)
     lines = [
         f"id            {safe(dead_letter.id)}",
+        *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
         f"died          {moment(dead_letter.died)}" + (f" on {safe(dead_letter.host)}" if dead_letter.host else ""),
         f"reason        {first_line(dead_letter.reason)}",
         f"attempts      {dead_letter.attempts}"

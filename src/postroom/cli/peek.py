@@ -7,7 +7,7 @@ traceback is printed once.
 import time
 from typing import Any
 
-from postroom.operate.formatting import UNKNOWN, clipped, first_line, payload, payload_fields, span
+from postroom.operate.formatting import UNKNOWN, clipped, first_line, payload, payload_fields, span, with_name
 from postroom.policy.failures import places
 from postroom.printable import json_line, safe, safe_lines
 from postroom.wire import headers as h
@@ -61,7 +61,11 @@ def _show_delayed(args: Any, events: list[tuple[float, Message]]) -> None:
 
 def _delayed_row(queue: str, seconds: float, message: Message) -> list[str]:
     error = clipped(first_line(h.text(message.headers, h.LAST_ERROR)), MAX_ERROR_LENGTH) or UNKNOWN
-    return [safe(message.id), span(seconds), str(event_of(queue, message).attempt), error, payload(message.body)]
+    return [_label(message), span(seconds), str(event_of(queue, message).attempt), error, payload(message.body)]
+
+
+def _label(message: Message) -> str:
+    return with_name(message.id, h.name_of(message.headers))
 
 
 def _fields(queue: str, message: Message) -> dict[str, Any]:
@@ -79,4 +83,4 @@ def _fields(queue: str, message: Message) -> dict[str, Any]:
 def _row(queue: str, message: Message) -> list[str]:
     event = event_of(queue, message)
     age = span(max(0.0, time.time() - event.published))
-    return [safe(event.id), age, str(event.attempt), payload(message.body)]
+    return [_label(message), age, str(event.attempt), payload(message.body)]

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.operate.formatting import UNKNOWN, first_line, progress, span
+from postroom.operate.formatting import UNKNOWN, first_line, progress, span, with_name
 from postroom.operate.listing import REPORT_TIMEOUT, listing
 from postroom.printable import json_line, safe, safe_lines
 
@@ -39,7 +39,7 @@ def run(args: Any) -> None:
     rows = [
         [
             safe(report.queue),
-            safe(each.event),
+            with_name(each.event, each.name),
             span(each.seconds),
             span(each.limit),
             str(each.executor),

@@ -57,7 +57,7 @@ class Log:
             self.metrics.not_consumed(event, seconds, "buried")
             reason = h.text(headers, h.REASON).rstrip(".")
             text = "is a dead letter: %s; see: postroom dead show %s"
-            self._write(logging.ERROR, event, text, reason, name(event), traceback=new)
+            self._write(logging.ERROR, event, text, reason, f"{event.queue} {event.message.id}", traceback=new)
             return
         self.metrics.not_consumed(event, seconds, "failed")
         attempt, delay, error = h.number(headers, h.ATTEMPTS), verdict.delay, h.text(headers, h.LAST_ERROR)
@@ -113,6 +113,8 @@ class Log:
         if not _log.isEnabledFor(level):
             return
         extra = {"queue": event.queue, "event": event.message.id, **fields}
+        if its_name := h.name_of(event.message.headers):
+            extra["event_name"] = its_name
         values = name(event), *values
         record = _log.makeRecord(_log.name, level, __file__, 0, f"%s {text}", values, None, extra=extra)
         record.exc_text = traceback or None
@@ -154,5 +156,6 @@ def duration(seconds: float) -> str:
 
 
 def name(event: Delivery) -> str:
-    """Returns the event's queue and id, as log lines show them."""
-    return f"{event.queue} {event.message.id}"
+    """Returns the event's queue, its id and any name, as log lines show them."""
+    its_name = h.name_of(event.message.headers)
+    return f"{event.queue} {event.message.id}" + (f" ({safe(its_name)})" if its_name else "")

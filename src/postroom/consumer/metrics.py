@@ -22,7 +22,17 @@ from postroom.errors import BrokerError, PublishError
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 
-from .metrics_records import BOUNDS, FINISHED, METRICS, Counts, Finished, FinishedRecord, MetricsRecord
+from .metrics_records import (
+    BOUNDS,
+    FINISHED,
+    METRICS,
+    Counts,
+    Finished,
+    FinishedRecord,
+    MetricsRecord,
+    Outcomes,
+    outcomes_of,
+)
 
 log = logging.getLogger("postroom")
 
@@ -42,6 +52,7 @@ class Metrics:
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, Counts] = defaultdict(Counts)
+        self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
         self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
         self.finished: list[Finished] = []
         self.omitted: defaultdict[str, int] = defaultdict(int)
@@ -61,12 +72,20 @@ class Metrics:
                 waited = max(0.0, now - number * seconds - first.message.published)
                 counts.waited += number * waited
                 counts.waits[bisect_left(BOUNDS, waited)] += number
+        for event in events:
+            if h.NAME in event.message.headers and (name := h.name_of(event.message.headers)):
+                named = outcomes_of(self._named[first.queue], name)
+                named.consumed += 1
+                named.seconds += seconds or 0.0
         self._list(events, now, seconds, "consumed")
 
     def not_consumed(self, event: Delivery, seconds: float | None, outcome: str) -> None:
         """Counts an unsuccessful attempt. ``outcome`` is the name of a field of ``Outcomes``."""
         counts = self.counts[event.queue]
         setattr(counts, outcome, getattr(counts, outcome) + 1)
+        if name := h.name_of(event.message.headers):
+            named = outcomes_of(self._named[event.queue], name)
+            setattr(named, outcome, getattr(named, outcome) + 1)
         self._list([event], time.time(), seconds, outcome)
 
     def _list(self, events: Sequence[Delivery], now: float, seconds: float | None, outcome: str) -> None:
@@ -77,8 +96,8 @@ class Metrics:
         if room:
             self._listed[queue] += room
             for message in [event.message for event in events[:room]]:
-                attempt = 1 + h.number(message.headers, h.ATTEMPTS)
-                self.finished.append(Finished(queue, message.id, now, seconds, attempt, outcome))
+                attempt, name = 1 + h.number(message.headers, h.ATTEMPTS), h.name_of(message.headers)
+                self.finished.append(Finished(queue, message.id, now, seconds, attempt, outcome, name))
 
     def take_counts(self) -> MetricsRecord | None:
         """Returns the counts as a record and resets them, at most once in each minute. Otherwise returns None."""
@@ -86,8 +105,9 @@ class Metrics:
         if not self.counts or now // 60 <= self.minute:
             return None
         self.minute = int(now // 60)
-        taken, self.counts = self.counts, defaultdict(Counts)
-        return MetricsRecord(socket.gethostname(), os.getpid(), now - APPEND_INTERVAL, taken)  # the past interval
+        taken = self.counts, dict(self._named)
+        self.counts, self._named = defaultdict(Counts), defaultdict(dict)
+        return MetricsRecord(socket.gethostname(), os.getpid(), now - APPEND_INTERVAL, *taken)  # the past interval
 
     def take_finished(self) -> FinishedRecord | None:
         """Returns the finished events as a record and resets the list. Returns None if there are none."""

@@ -14,6 +14,10 @@ FINISHED: Final = "finished" + RECENT_SUFFIX
 BOUNDS: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3600.0)
 """The upper bounds of the histogram buckets, in seconds. A final bucket counts longer durations."""
 
+MAX_NAMES: Final = 200
+"""How many names of events are counted for a queue. Further ones are counted together, as ``OTHER_NAMES``."""
+OTHER_NAMES: Final = "(other)"
+
 
 class Outcomes(Struct, array_like=True):
     """Counts a queue's attempts by outcome. Every attempt is counted once."""
@@ -59,7 +63,15 @@ class Counts(Outcomes, array_like=True):
         self.died += other.died
 
 
-class Finished(Struct, array_like=True):
+def outcomes_of(named: dict[str, Outcomes], name: str) -> Outcomes:
+    """Returns the counts for a name among those of its queue, and adds them if they are missing."""
+    if name not in named:
+        name = name if len(named) < MAX_NAMES else OTHER_NAMES
+        named.setdefault(name, Outcomes())
+    return named[name]
+
+
+class Finished(Struct, array_like=True, omit_defaults=True):
     """A finished attempt. ``ended`` is a Unix time, and ``seconds`` the duration, if known. ``attempt`` counts from
     1. ``outcome`` is the name of a field of ``Outcomes``."""
 
@@ -69,15 +81,18 @@ class Finished(Struct, array_like=True):
     seconds: float | None
     attempt: int
     outcome: str
+    name: str = ""
 
 
-class MetricsRecord(Struct):
-    """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers."""
+class MetricsRecord(Struct, omit_defaults=True):
+    """An entry of ``metrics.stream``. ``at`` is a Unix time within the minute that the entry covers. ``named`` counts
+    the events that have a name once more, by queue and name."""
 
     host: str
     pid: int
     at: float
     queues: dict[str, Counts]
+    named: dict[str, dict[str, Outcomes]] = {}
 
 
 class FinishedRecord(Struct):

@@ -359,4 +359,6 @@ class Settlement:
         self._queues[events[0].delivery.queue].failures.consumed(time.monotonic())
 
     def _note_failure(self, delivery: Delivery, error: str) -> None:
+        if its_name := h.name_of(delivery.message.headers):
+            error += f" in {its_name}"
         self._queues[delivery.queue].failures.failed(time.monotonic(), delivery.message.id, error)

@@ -11,6 +11,7 @@ from msgspec import structs
 from postroom.executor.protocol import GetStacks
 from postroom.policy.checks import long_after
 from postroom.policy.report import MAX_RUNNING, Running, WorkerReport
+from postroom.wire.headers import name_of
 
 from .executor_process import Busy
 from .executors import Executors
@@ -80,8 +81,9 @@ class Status:
         for executor in self._executors.all:
             for busy in executor.busy() if executor.ready else ():
                 stack = busy.stack if self._runs_long(busy) else ""
-                event, limit = busy.event, busy.limit
-                its = Running(event.delivery.message.id, busy.seconds, limit, executor.pid, stack, event.progress)
+                message, progress = busy.event.delivery.message, busy.event.progress
+                name = name_of(message.headers)
+                its = Running(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
                 found.setdefault(busy.queue.name, []).append(its)
         return found
 

@@ -64,6 +64,7 @@ class PublishOptions(TypedDict, total=False):
     timeout: float | timedelta | None
     hard_timeout: float | timedelta | None
     event_id: str | None
+    name: str | None
     headers: Mapping[str, Header] | None
     outbox: bool
     using: str | None

@@ -20,15 +20,17 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 from urllib.request import Request, urlopen
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, Entry
 from postroom.consumer.shared_log import SharedLog, read_record
 from postroom.errors import BrokerError
 from postroom.policy.checks import Bounds, CheckState, Level
+from postroom.printable import safe
 from postroom.runtime.runtime import settings
 from postroom.settings import DJANGO
 
+from .dead import count_by_name
 from .listing import in_broker
 from .run_checks import Status, problems
 
@@ -41,6 +43,9 @@ QUIET: Final = 3600.0
 """Seconds without another dead letter in a queue, after which the next one is a new incident."""
 WITHIN: Final = 10.0
 """The timeout for the mail server and the webhook, in seconds."""
+MAX_READ: Final = 10_000
+"""The number of dead letters up to which they are read for their names."""
+MAX_NAMES: Final = 5
 
 
 class Incident(Struct):
@@ -93,6 +98,7 @@ async def _look(broker: Broker, queues: Mapping[str, Bounds], url: str, newest: 
         first = next(other for other, record in read if record.number > latest.number)
         if not news or first != id:
             return
+        news = [await asyncio.to_thread(with_names, broker, each, dead.get(each.queue, 0)) for each in news]
         try:
             await asyncio.to_thread(send_alert, url, news)
         except (OSError, HTTPException, ValueError) as error:
@@ -128,6 +134,20 @@ def compare(
             keys = f"{each.queue} dead", f"{each.queue} still"
             incidents |= {key: known[key] for key in keys if key in known}
     return incidents, news
+
+
+def with_names(broker: Broker, status: Status, dead: int) -> Status:
+    """Adds the most frequent names of a queue's dead letters to the status that reports them, if it can."""
+    if status.state is not CheckState.DEAD_LETTERS or dead > MAX_READ:
+        return status
+    try:
+        counts = count_by_name(broker, status.queue)
+    except BrokerError as error:
+        log.warning("alerts: the dead letters of %s cannot be read: %s", status.queue, error)
+        return status
+    names = ", ".join(f"{number:,} of {safe(name)}" for name, number in counts.most_common(MAX_NAMES))
+    more = " …" if len(counts) > MAX_NAMES else ""
+    return structs.replace(status, what=f"{status.what} ({names}{more})") if names else status
 
 
 def send_alert(url: str, news: Sequence[Status]) -> None:

@@ -7,7 +7,7 @@ from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.policy.failures import always_failing
 from postroom.policy.report import Running, WorkerReport, backlog, stranger
 
-from .formatting import counted
+from .formatting import counted, with_name
 from .listing import REPORT_TIMEOUT
 
 SHARED_NEXT: Final = "give one of them the setting namespace"
@@ -73,7 +73,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
 def how_long(running: Running) -> str:
     """Which event runs, and for how long."""
     limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
-    return f"{running.event} has run for {running.seconds:,.0f} s {limit}"
+    return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
 
 
 def shared_with(other: WorkerReport) -> str:

@@ -6,6 +6,7 @@ A *chooser* selects letters. ``progress`` is called with the number of letters r
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
@@ -50,7 +51,12 @@ def with_error(text: str) -> Chooser:
 
 def with_same_error(error: str) -> Chooser:
     """Chooses the letters of the groups with this ``error``."""
-    return lambda message: error_of(h.text(message.headers, h.REASON)) == error
+    return lambda message: error_of(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
+
+
+def with_name(pattern: str) -> Chooser:
+    """Chooses the letters with this name. ``*`` stands for any text."""
+    return lambda message: fnmatchcase(h.name_of(message.headers), pattern)
 
 
 def with_payload(text: str) -> Chooser:
@@ -60,14 +66,14 @@ def with_payload(text: str) -> Chooser:
 
 
 def with_text(text: str) -> Chooser:
-    """Chooses the messages whose payload or error contains ``text``, in upper or lower case. ``customer.name=ada``
-    also chooses those whose payload has this value in this field."""
+    """Chooses the messages whose name, payload or error contains ``text``, in upper or lower case.
+    ``customer.name=ada`` also chooses those whose payload has this value in this field."""
     in_payload, in_error = with_payload(text), with_error(text)
     name, equals, value = text.partition("=")
     names, wanted = name.strip().split("."), value.strip().casefold()
 
     def choose(message: Message) -> bool:
-        if in_payload(message) or in_error(message):
+        if in_payload(message) or in_error(message) or text.casefold() in h.name_of(message.headers).casefold():
             return True
         if not equals:
             return False
@@ -140,8 +146,8 @@ def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Pr
 
 
 class Group(Struct):
-    """Letters of one queue with the same error. ``error``: its id. ``latest``: the letter that died last. ``died``:
-    the ids of the latest 100, and when they died, the oldest first."""
+    """Letters of one queue with the same name and error. ``error``: its id. ``latest``: the letter that died last.
+    ``died``: the ids of the latest 100, and when they died, the oldest first."""
 
     queue: str
     error: str
@@ -151,14 +157,14 @@ class Group(Struct):
 
 
 def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress) -> list[Group]:
-    """Groups the chosen letters of these queues by error. Of each queue, the group with the latest letter is the
-    last. Errors that differ only in numbers and quoted texts are the same."""
+    """Groups the chosen letters of these queues by name and error. Of each queue, the group with the latest letter
+    is the last. Errors that differ only in numbers and quoted texts are the same."""
     found: dict[tuple[str, str], Group] = {}
 
     def look(queue: str, message: Message) -> None:
         if choose(message):
             latest = letter(message, message.headers)
-            key = queue, error_of(latest.reason)
+            key = queue, error_of(latest.reason, latest.name)
             group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MAX_LISTED))
             found[key] = group
             group.count += 1
@@ -167,6 +173,14 @@ def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
 
     sweep(broker, queues, look, progress)
     return list(found.values())
+
+
+def count_by_name(broker: Broker, queue: str) -> Counter[str]:
+    """Counts a queue's letters by name, except those that have none. Raises BrokerError."""
+    counts: Counter[str] = Counter()
+    sweep(broker, [queue], lambda _, message: counts.update([h.name_of(message.headers)]), lambda _: None)
+    del counts[""]
+    return counts
 
 
 def queues_with_letters(broker: Broker) -> list[str]:
@@ -185,9 +199,9 @@ def queues_with_letters(broker: Broker) -> list[str]:
 
 
 @lru_cache(1000)
-def error_of(reason: str) -> str:
-    """Returns the id by which errors are grouped. It ignores numbers and quoted texts."""
-    return sha256(_VARIABLE.sub("…", reason).encode(errors="replace")).hexdigest()[:16]
+def error_of(reason: str, name: str = "") -> str:
+    """Returns the id by which errors are grouped. It ignores numbers and quoted texts in the reason."""
+    return sha256((name + _VARIABLE.sub("…", reason)).encode(errors="replace")).hexdigest()[:16]
 
 
 _VARIABLE = re.compile(r"""'[^']*'|"[^"]*"|\b[0-9a-f-]*\d[0-9a-f-]*\b""")
@@ -204,7 +218,8 @@ def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
     except BadBody as error:
         raise WrongPayload(f"this is not JSON: {error}") from error
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
-    event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), headers=own, outbox=False)
+    name = h.name_of(letter.headers) or None
+    event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), name=name, headers=own, outbox=False)
     move(broker, [queue], lambda message: message.id == letter.id, SweepAction.DROP, lambda _: None)
     return event
 

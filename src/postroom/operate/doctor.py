@@ -17,6 +17,7 @@ from postroom.queues import registry, unused_broker
 from postroom.queues.project import packages
 from postroom.relay.sources import sources
 from postroom.runtime import runtime
+from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import connect, settings
 from postroom.settings import DJANGO, SETTINGS, Settings
 from postroom.url import masked
@@ -172,6 +173,7 @@ def _broker(current: Settings) -> Iterator[Finding]:
     else:
         yield ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
     try:
+        yield from of_extensions(broker)
         yield from queues(broker)
         for name, count in broker.without_queue().items():
             yield warning(f"queue {name}", overdue(count), OVERDUE_NEXT)
@@ -180,6 +182,12 @@ def _broker(current: Settings) -> Iterator[Finding]:
     finally:
         broker.close()
     yield ok("queues", f"{delayed:,} delayed")
+
+
+def of_extensions(broker: Broker | None) -> Iterator[Finding]:
+    """Yields the findings of the extensions. Without a broker, those about settings and code. Raises BrokerError."""
+    for extension in runtime.current().extensions.select(Extension.diagnose):
+        yield from extension.diagnose(broker)
 
 
 def queues(broker: Broker) -> Iterator[Finding]:

@@ -19,6 +19,16 @@ def first_line(text: str) -> str:
     return safe(next((line for line in text.splitlines() if line.strip()), "").strip())
 
 
+def named(name: str, text: str) -> str:
+    """Puts an event's name before a text about it, if it has a name."""
+    return f"{safe(name)}: {text}" if name else text
+
+
+def with_name(event_id: str, name: str) -> str:
+    """Returns an event's id, followed by its name if it has one."""
+    return safe(f"{event_id} ({name})" if name else event_id)
+
+
 def counted(number: int, noun: str = "event") -> str:
     """Returns a number with its noun: ``1 event``, ``1,204 events``."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"

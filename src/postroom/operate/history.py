@@ -16,7 +16,15 @@ import msgspec
 from msgspec import Struct
 
 from postroom.brokers.base import Broker, Entry
-from postroom.consumer.metrics_records import FINISHED, METRICS, Counts, FinishedRecord, MetricsRecord, Outcomes
+from postroom.consumer.metrics_records import (
+    FINISHED,
+    METRICS,
+    Counts,
+    FinishedRecord,
+    MetricsRecord,
+    Outcomes,
+    outcomes_of,
+)
 from postroom.errors import BrokerError
 
 log = logging.getLogger("postroom")
@@ -41,6 +49,7 @@ class FinishedEvent(Struct, frozen=True):
     outcome: str
     host: str
     pid: int
+    name: str = ""
 
 
 V = TypeVar("V")
@@ -86,6 +95,12 @@ class History:
             yesterday, today = self._numbers.summary.days.latest()
             # Queues that were only used on the day before have zeros.
             return {queue: copy(today.get(queue, Counts())) for queue in [*yesterday, *today]}
+
+    def today_by_name(self) -> dict[str, dict[str, Outcomes]]:
+        """The numbers of ``today`` for the events that have a name, by queue and name."""
+        with self._lock:
+            (today,) = self._numbers.summary.named.latest()
+            return {queue: {name: copy(named[name]) for name in sorted(named)} for queue, named in today.items()}
 
     def last_hour(self, queue: str) -> list[Outcomes]:
         """Returns a queue's outcomes in 60 buckets of a minute, the oldest first."""
@@ -153,6 +168,7 @@ class _Numbers:
         self.minutes = _Steps(60, 60, Outcomes)
         self.quarters = _Steps(900, 96, Outcomes)
         self.days = _Steps(DAY, 2, Counts)
+        self.named = _Steps(DAY, 1, dict[str, Outcomes])
 
     def add(self, record: MetricsRecord, published: float) -> None:
         now = time.time()
@@ -164,6 +180,8 @@ class _Numbers:
             of_day = self.days.at(published)[queue]  # not `record.at`, so that nothing is added to a day that is over
             if today:  # of yesterday only the names are needed
                 of_day.add(counts)
+                for name, outcomes in record.named.get(queue, {}).items():
+                    outcomes_of(self.named.at(published)[queue], name).add_outcomes(outcomes)
 
 
 class _Events:
@@ -176,9 +194,9 @@ class _Events:
         self.omitted = _Steps(3600, 24, int)
 
     def add(self, record: FinishedRecord, published: float) -> None:
-        for queue, id, ended, seconds, attempt, outcome in map(msgspec.structs.astuple, record.events):
+        for queue, id, ended, seconds, attempt, outcome, name in map(msgspec.structs.astuple, record.events):
             event = FinishedEvent(
-                queue, id, ended - (seconds or 0.0), seconds, attempt, outcome, record.host, record.pid
+                queue, id, ended - (seconds or 0.0), seconds, attempt, outcome, record.host, record.pid, name
             )
             self.latest.setdefault(queue, deque(maxlen=MAX_FINISHED)).append(event)
         for queue, number in record.omitted.items():

@@ -5,7 +5,7 @@ from itertools import accumulate
 from typing import Final
 
 from postroom.brokers.base import Broker, Figures
-from postroom.consumer.metrics_records import BOUNDS, Counts
+from postroom.consumer.metrics_records import BOUNDS, Counts, Outcomes
 from postroom.errors import BrokerError
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import settings
@@ -18,6 +18,8 @@ from .run_checks import Status
 
 KIND: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""
+
+OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped")
 
 Samples = Iterable[tuple[Mapping[str, str], float | None]]
 """Labels, and the value. None: it is unknown, so the sample is left out."""
@@ -38,6 +40,7 @@ def read(broker: Broker, history: History) -> str:
             *_now(listed),
             problems(run_checks.problems(listed, run_checks.declared_bounds)),
             *_since_midnight(history.today()),
+            *_by_name(history.today_by_name()),
         ]
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
@@ -93,11 +96,10 @@ def problems(statuses: list[Status]) -> str:
 
 def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
     """Yields the consumers' counters and histograms. Every process that reads them gets the same numbers."""
-    outcomes = ("consumed", "failed", "retried", "buried", "dropped")
     attempts = [
         ({"queue": queue, "outcome": outcome}, getattr(counts, outcome))
         for queue, counts in today.items()
-        for outcome in outcomes
+        for outcome in OUTCOMES
     ]
     yield _family("attempts_total", "counter", "Attempts to consume an event, by their outcome.", attempts)
     took = {queue: (counts.durations, counts.seconds) for queue, counts in today.items()}
@@ -108,6 +110,15 @@ def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
     yield _family("executors_started_total", "counter", "Executors that were started.", started)
     died = [({"queue": queue}, counts.died) for queue, counts in today.items()]
     yield _family("executors_died_total", "counter", "Executors that ended without being told to.", died)
+
+
+def _by_name(today: Mapping[str, Mapping[str, Outcomes]]) -> Iterator[str]:
+    """Yields the counters of the events that have a name. They have no histograms, which need many series."""
+    named = [({"queue": queue, "name": name}, counts) for queue in today for name, counts in today[queue].items()]
+    attempts = [(labels | {"outcome": each}, getattr(counts, each)) for labels, counts in named for each in OUTCOMES]
+    yield _family("named_attempts_total", "counter", "Attempts by the event's name and their outcome.", attempts)
+    took = [(labels, counts.seconds) for labels, counts in named]
+    yield _family("named_consume_seconds_total", "counter", "The run time of consumed events, by name.", took)
 
 
 def _in_outboxes(outboxes: list[Outbox]) -> Iterator[str]:

@@ -22,6 +22,7 @@ class Running(Struct, frozen=True):
     executor: int  # the process id
     stack: str = ""  # only for a long-running worker that does not hang in C code
     progress: Progress | None = None
+    name: str = ""
 
 
 class InHand(Struct, frozen=True):

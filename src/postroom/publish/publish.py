@@ -35,6 +35,7 @@ def queue_json_publish(
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
+    name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
     using: str | None = None,
@@ -52,6 +53,8 @@ def queue_json_publish(
       runs there. If ``timeout`` is not given, it is the same.
     - ``event_id``: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event
       again after PublishUnknown.
+    - ``name``: the kind of event, if the queue has several. Log lines, dead letters, the dashboard and metrics show
+      it. Use a few fixed names of up to 200 characters, without ids or personal data.
     - ``headers``: metadata that travels with the event.
     - ``outbox``: False publishes at once, even in a transaction.
     - ``using``: in Django, the database whose transaction to join if several are open. The default is the one named
@@ -69,7 +72,7 @@ def queue_json_publish(
     """
     refuse_async("queue_json_publish", "aqueue_json_publish", connection)
     declared = registry.queue(queue)
-    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
     send(declared.name, [message], seconds_of(declared, delay, at), outbox, using, connection)
     return message.id
@@ -86,6 +89,7 @@ async def aqueue_json_publish(
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
     event_id: str | None = None,
+    name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
     connection: Any = None,
@@ -96,7 +100,7 @@ async def aqueue_json_publish(
     asyncpg or of async psycopg. Django has no transactions in async code, so there the event is published at once.
     """
     declared = registry.queue(queue)
-    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
     await asend(declared.name, [message], seconds_of(declared, delay, at), outbox, connection)
     return message.id
@@ -112,6 +116,7 @@ def queue_json_publish_many(
     urgent: bool = False,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
+    name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
     using: str | None = None,
@@ -125,7 +130,7 @@ def queue_json_publish_many(
     """
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
     declared = registry.queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     seconds = seconds_of(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
     send(declared.name, messages, seconds, outbox, using, connection)
@@ -142,13 +147,14 @@ async def aqueue_json_publish_many(
     urgent: bool = False,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
+    name: str | None = None,
     headers: Mapping[str, Header] | None = None,
     outbox: bool = True,
     connection: Any = None,
 ) -> list[str]:
     """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
     declared = registry.queue(queue)
-    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     seconds = seconds_of(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
     await asend(declared.name, messages, seconds, outbox, connection)
@@ -209,8 +215,9 @@ def headers_of(
     urgent: bool = False,
     timeout: float | timedelta | None = None,
     hard_timeout: float | timedelta | None = None,
+    event_name: str | None = None,
 ) -> Headers:
-    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency and time limits.
+    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
     Raises PostroomError."""
     fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
     if urgent:
@@ -224,6 +231,8 @@ def headers_of(
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
     if timeout is not None or hard_timeout is not None:
         fresh |= _time_limits(queue, timeout, hard_timeout)
+    if event_name is not None:
+        fresh[h.NAME] = _name(queue, event_name)
     if not headers:
         return fresh
     if not isinstance(headers, Mapping):
@@ -238,6 +247,14 @@ def headers_of(
         fresh[name] = value
     check_headers(queue.name, fresh)
     return fresh
+
+
+def _name(queue: Queue[Any], name: str) -> str:
+    if not (isinstance(name, str) and 0 < len(name) <= h.MAX_NAME_LENGTH and name.isprintable()):
+        raise PostroomError(
+            f"name {name!r:.80} for queue {queue.name!r}: give 1 to {h.MAX_NAME_LENGTH} printable characters"
+        )
+    return name
 
 
 def _time_limits(

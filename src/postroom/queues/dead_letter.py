@@ -16,7 +16,13 @@ from postroom.wire.message import Headers, Message
 from .generators import is_a, name_of
 
 
-class Letter(Struct, frozen=True):
+class _Named(Struct, frozen=True, kw_only=True):
+    """Keeps ``name`` optional, and out of the positional arguments of the classes below."""
+
+    name: str = ""
+
+
+class Letter(_Named, frozen=True):
     """Why and when an event became a dead letter. Times are in seconds since the epoch. Unknown values are 0, None or
     empty, because the broker and other programs can create dead letters too."""
 
@@ -36,7 +42,7 @@ class DeadLetter(Letter, frozen=True):
     ``reason`` is a sentence. ``traceback`` is empty unless the worker raised an exception. ``attempts`` counts the
     attempts that failed, and ``crashes`` those that ended the worker's process. ``host`` is where the event was given
     up. ``published``, ``first_failed`` and ``died`` are seconds since the epoch. ``headers`` are the publisher's own,
-    and ``body`` is the payload as it was published.
+    and ``body`` is the payload as it was published. ``name`` is the one that the publisher has given, or empty.
     """
 
     queue: str
@@ -64,6 +70,7 @@ def letter(message: Message, headers: Headers) -> Letter:
         h.text(headers, h.HOST),
         message.published,
         h.moment(headers, h.FIRST_FAILED),
+        name=h.name_of(headers),
     )
 
 

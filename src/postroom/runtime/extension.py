@@ -14,7 +14,7 @@ An extension overrides the hooks that it needs, and the core calls no others. On
 Where several extensions surround something, the first one is the outermost. ``extensions`` defines their order.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -28,7 +28,8 @@ from postroom.wire.message import Message
 from .attempt import Attempt
 
 if TYPE_CHECKING:
-    from postroom.policy.verdict import FailedAttempt  # a process that only publishes does not need it
+    from postroom.brokers.finding import Finding  # a process that only publishes does not need these
+    from postroom.policy.verdict import FailedAttempt
 
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
@@ -124,6 +125,11 @@ class Extension:
         """Learns that an event is about to be stored as a dead letter. It may be called twice for one event."""
 
     # In commands
+
+    def diagnose(self, broker: Broker | None) -> Iterable["Finding"]:
+        """Returns what ``postroom doctor`` says about this feature. Django's system checks ask too, without a
+        ``broker``, and report the warnings and problems."""
+        return ()
 
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""

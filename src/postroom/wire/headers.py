@@ -11,6 +11,7 @@ from .message import Header, Headers
 
 PREFIX: Final = "postroom-"
 
+NAME: Final = "postroom-name"  # the kind of event, for people: logs, lists and metrics show it
 KEY: Final = "postroom-key"  # events of one key keep their order; absent where the queue has no order_by
 LIMIT_KEY: Final = "postroom-limit-key"  # events of one such key are counted together; empty: all of the queue
 URGENT: Final = "postroom-urgent"  # True: it overtakes the events that wait and are not urgent
@@ -50,6 +51,8 @@ OURS: Final = frozenset(
     value for value in list(globals().values()) if isinstance(value, str) and value.startswith(PREFIX)
 )
 
+MAX_NAME_LENGTH: Final = 200
+
 TEXTS: Final = (TRACEBACK, REASON, LAST_ERROR)
 """The headers with text for people. They may be truncated to make the headers fit."""
 
@@ -81,6 +84,11 @@ def text(headers: Mapping[str, Header], name: str) -> str:
     """Returns a header as text, or an empty string."""
     value = headers.get(name)
     return value if isinstance(value, str) else ""
+
+
+def name_of(headers: Mapping[str, Header]) -> str:
+    """Returns the event's name, or an empty string."""
+    return text(headers, NAME)[:MAX_NAME_LENGTH]
 
 
 def time_limits(headers: Mapping[str, Header], usual: float | None) -> tuple[float | None, float | None]:

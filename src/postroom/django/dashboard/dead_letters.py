@@ -13,7 +13,7 @@ from msgspec import Struct
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate import dead
-from postroom.operate.formatting import clipped, first_line, moment
+from postroom.operate.formatting import clipped, first_line, moment, named
 from postroom.printable import safe
 from postroom.queues.dead_letter import letter
 from postroom.threads import in_background
@@ -149,10 +149,10 @@ class Search:
             found = letter(message, message.headers)
             shown = {
                 "queue": queue,
-                "error": dead.error_of(found.reason),
+                "error": dead.error_of(found.reason, found.name),
                 "id": found.id,
                 "died": moment(found.died),
-                "reason": first_line(found.reason),
+                "reason": named(found.name, first_line(found.reason)),
                 "payload": clipped(safe(message.body[: 4 * PREVIEW_LENGTH].decode(errors="replace")), PREVIEW_LENGTH),
             }
             self.matches.append((found.died or 0.0, shown))

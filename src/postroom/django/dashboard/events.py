@@ -21,6 +21,7 @@ def waiting_event(message: Message, payloads: bool) -> dict[str, Any]:
     """Describes a ready or delayed event. ``error`` and ``traceback`` are those of its latest attempt."""
     event = {
         "id": message.id,
+        "name": h.name_of(message.headers),
         "published": moment(message.published),
         "attempt": h.number(message.headers, h.ATTEMPTS) + 1,
     }

@@ -88,6 +88,15 @@ def queue_row(state: ListedQueue, problems: list[Status], history: History) -> d
     }
 
 
+def name_rows(queue: str, history: History) -> list[tuple[str, list[str]]]:
+    """Returns a row for each name of the queue's events, with its numbers since midnight UTC."""
+    rows = []
+    for name, its in history.today_by_name().get(queue, {}).items():
+        numbers = map(count, (its.consumed, its.failed + its.retried, its.buried, its.dropped))
+        rows.append((name, [*numbers, span(its.seconds / its.consumed if its.consumed else None)]))
+    return rows
+
+
 def shown_problems(problems: list[Status]) -> list[Status]:
     """Returns the problems, with commands as they are typed in this project. Outside a Django project there is no
     settings module, and the commands need ``--app``."""
@@ -128,6 +137,7 @@ def _running_event(its: Running, report: WorkerReport, payloads: bool) -> dict[s
     return {
         "queue": report.queue,
         "event": its.event,
+        "name": its.name,
         "since": span(its.seconds),
         "limit": "" if its.limit is None else span(its.limit),
         "late": its.seconds > long_after(its.limit, report.mean),

@@ -14,7 +14,7 @@ from postroom.brokers.base import Broker, Cancelling, SweepAction
 from postroom.errors import PostroomError
 from postroom.operate import dead
 from postroom.operate.flows import signalled_by, timed_flow
-from postroom.operate.formatting import UNKNOWN, counted, moment, span
+from postroom.operate.formatting import UNKNOWN, counted, moment, named, span
 from postroom.operate.history import MAX_FINISHED
 from postroom.operate.purge import cancel, purge
 from postroom.operate.queue_names import check
@@ -26,7 +26,7 @@ from postroom.wire.headers import was_rescheduled
 from .chart import chart
 from .events import waiting_event, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
-from .rows import COLUMNS, consumer_rows, foremost, queue_row, shown_problems, verdict
+from .rows import COLUMNS, consumer_rows, foremost, name_rows, queue_row, shown_problems, verdict
 from .watch import watch
 
 log = logging.getLogger("postroom")
@@ -94,6 +94,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
             ("Last day", "in 15 minutes", chart(history.last_day(queue), CHART_HEIGHT)),
         ],
         "consumers": consumer_rows([state] if state else [], partial(may_see_payloads, request.user)),
+        "by_name": name_rows(queue, history),
         "has_flow": queue + STEPS_SUFFIX in states,
         "flow_queue": signalled_by(queue) if signalled_by(queue) in states else "",
         "at": snapshot.at,
@@ -169,16 +170,20 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
 
 @page()
 def finished(request: HttpRequest) -> HttpResponse:
-    """Lists the finished attempts of a queue, or of the events whose ids begin with ``?id``."""
+    """Lists the finished attempts of a queue, or of the events whose ids begin with ``?id``. ``?name`` keeps
+    those with that name."""
     history = watch().history
     queue, event = request.GET.get("queue", ""), request.GET.get("id", "").strip()
     attempts = history.find(event) if event else history.finished(queue)
+    if name := request.GET.get("name", ""):
+        attempts = [each for each in attempts if each.name == name]
     rows = [(each, moment(each.started), span(each.seconds)) for each in attempts if queue in ("", each.queue)][
         :MAX_FINISHED
     ]
     context = {
         "queue": queue,
         "id": event,
+        "name": name,
         "rows": rows,
         "omitted": 0 if event else history.omitted(queue),
         "problem": history.problem,
@@ -197,13 +202,17 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
     rows = groups[:MAX_ERRORS]
     context = {
         "live": True,
-        "rows": [(each, shown(each.latest.reason, may_see_payloads(request.user, each.queue))) for each in rows],
+        "rows": [(each, _reason(each, may_see_payloads(request.user, each.queue))) for each in rows],
         "errors": len(groups),
         "progress": letters.reading.progress if letters.reading else "",
         "problem": letters.reading.problem if letters.reading else "",
         "done": _done(request),
     }
     return answer(request, "dead", "Dead letters", context)
+
+
+def _reason(group: dead.Group, payloads: bool) -> str:
+    return named(group.latest.name, shown(group.latest.reason, payloads))
 
 
 def _search(request: HttpRequest, text: str) -> HttpResponse:
@@ -256,7 +265,7 @@ def error(request: HttpRequest, queue: str, error: str) -> HttpResponse:
         return redirect(f"{reverse('postroom:dead')}?gone=1")
     payloads = may_see_payloads(request.user, queue)
     context = {
-        "reason": shown(group.latest.reason, payloads),
+        "reason": _reason(group, payloads),
         "letters": [(event, moment(died)) for event, died in reversed(group.died)],
         "count": group.count,
         "one": whole_letter(letter, payloads),

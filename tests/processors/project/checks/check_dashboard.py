@@ -15,7 +15,15 @@ from django.test import Client
 from django.utils.html import escape
 
 from postroom import Bury, Queue, assign_queue, queue_json_publish
-from postroom.consumer.metrics_records import FINISHED, METRICS, Counts, Finished, FinishedRecord, MetricsRecord
+from postroom.consumer.metrics_records import (
+    FINISHED,
+    METRICS,
+    Counts,
+    Finished,
+    FinishedRecord,
+    MetricsRecord,
+    Outcomes,
+)
 from postroom.django.dashboard.rows import consumer_rows
 from postroom.operate.dead import move
 from postroom.operate.listing import ListedQueue
@@ -349,3 +357,18 @@ def test_a_broker_that_is_away(staff: Client, monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setenv("POSTROOM_BROKER", f"sqlite:///{tmp_path}/none/postroom.db")
     assert "The broker cannot be used." in text(staff, "/queues/")
     assert staff.get("/queues/dead/").status_code == 503
+
+
+def test_events_are_shown_by_name(root: Client, postroom: Any) -> None:
+    for name in ("shop.mail", "shop.export"):
+        queue_json_publish("orders", "refused", name=name)
+    assert postroom.published("orders")
+    assert "<b>shop.mail</b>" in text(root, urls.reverse("postroom:waiting", args=["orders"]))
+    postroom.drain(raises=False)
+    assert "shop.export: " in dead(root)
+    first, _ = errors(root)
+    root.post(first, {"requeue": "all"})
+    assert len(broker().peek("orders", 9)) == 1
+    record = MetricsRecord("h", 1, time.time(), {"orders": Counts(7)}, {"orders": {"shop.mail": Outcomes(7)}})
+    broker().publish(METRICS, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+    eventually(lambda: "shop.mail</a></th><td>7</td>" in text(root, urls.reverse("postroom:queue", args=["orders"])))

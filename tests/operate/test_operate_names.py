@@ -1,0 +1,74 @@
+"""An event's name in log lines, commands, alerts and metrics."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from postroom.brokers.base import Delivery
+from postroom.consumer.metrics import Metrics
+from postroom.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
+from postroom.operate import alerts, prometheus
+from postroom.operate.history import History
+from postroom.operate.run_checks import Status
+from postroom.policy.checks import CheckState, Level
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+
+@pytest.fixture
+def stage(tmp_path: Path) -> Iterator[Stage]:
+    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield its
+    its.end()
+
+
+def command(stage: Stage, *words: str) -> str:
+    process = stage.fork("-m", "postroom", *words)
+    assert process.wait(PATIENCE) == 0, stage.log(process)
+    return stage.log(process)
+
+
+def test_a_name_follows_its_event(stage: Stage) -> None:
+    (good,) = stage.publish("plain", {"n": 1}, headers={h.NAME: "shop.mail"})
+    (dead, _) = stage.publish("plain", {"do": "bury"}, {"do": "bury"}, headers={h.NAME: "shop.mail"})
+    stage.publish("plain", {"do": "bury"}, headers={h.NAME: "shop.export"})
+    stage.publish("plain", {"do": "bury"})
+    assert f"{good} (shop.mail)" in command(stage, "peek", "plain")
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.dead("plain")) == 4 and stage.empty("plain"))
+    assert stage.stop(consumer) == 0
+    assert f"plain {dead} (shop.mail) is a dead letter" in stage.log(consumer)
+    assert f"postroom dead show plain {dead}\n" in stage.log(consumer)
+
+    history = History(stage.broker)
+    try:
+        assert history.wait(PATIENCE)
+        metrics = prometheus.read(stage.broker, history)
+        assert [each.name for each in history.find(good)] == ["shop.mail"]
+    finally:
+        history.close()
+    assert 'postroom_named_attempts_total{queue="plain",name="shop.mail",outcome="consumed"} 1\n' in metrics
+    assert 'postroom_named_attempts_total{queue="plain",name="shop.mail",outcome="buried"} 2\n' in metrics
+    assert 'name=""' not in metrics
+
+    status = Status(Level.WARNING, CheckState.DEAD_LETTERS, "plain", "4 dead letters")
+    assert alerts.with_names(stage.broker, status, 4).what == "4 dead letters (2 of shop.mail, 1 of shop.export)"
+
+    groups = [json.loads(line) for line in command(stage, "dead", "--json").splitlines()]
+    assert {each["latest"]["name"]: each["count"] for each in groups} == {"shop.mail": 2, "shop.export": 1, "": 1}
+    assert command(stage, "dead", "requeue", "--name", "shop.m*").startswith("2 dead letters")
+    assert [h.name_of(each.headers) for each in stage.broker.peek("plain", 9)] == ["shop.mail"] * 2
+
+
+def test_names_beyond_the_limit_are_counted_together() -> None:
+    metrics = Metrics()
+    for number in range(MAX_NAMES + 5):
+        metrics.consumed([Delivery("plain", Message("1", b"1", {h.NAME: f"n{number}"}, 0.0), 0, None)], 0.1)
+    record = metrics.take_counts()
+    assert record is not None
+    assert len(record.named["plain"]) == MAX_NAMES + 1
+    assert record.named["plain"][OTHER_NAMES].consumed == 5
