@@ -23,6 +23,7 @@ from postroom import (
     rewind_flow,
 )
 from postroom.errors import DeclarationError
+from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results
 from postroom.runtime.runtime import broker, current
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
@@ -38,6 +39,22 @@ def test_the_first_of_several_notifications_ends_a_wait(postroom):
     postroom.drain()
     assert event_status("shop", event).result == [["cancelled", "c"], ["paid", "p"]]
     assert broker().figures("shop.signals").delayed == 0
+
+
+def test_a_notification_that_is_stored_just_after_the_end_leaves_no_row(postroom, monkeypatch):
+    flow("shop")(lambda run: run.wait_for("paid"))
+    event = queue_json_publish("shop", None)
+    postroom.drain()
+    stale = [FlowStore("shop").load(event)]
+    notify_flow("shop", event, "paid", 1)
+    postroom.drain()
+
+    load = FlowStore.load  # the next reader finds what it would have found before the end
+    monkeypatch.setattr(FlowStore, "load", lambda *given: stale.pop() if stale else load(*given))
+    notify_flow("shop", event, "paid", 2)
+    postroom.drain()
+    assert (stale, event_status("shop", event).result) == ([], 1)
+    assert not results("shop").items(event, "?paid", 1, 10)
 
 
 def test_a_timeout_that_a_drain_has_held_back_comes_in_the_next(postroom):

@@ -147,7 +147,9 @@ def _store_notification(store: FlowStore, stored: Stored | None, notification: N
         item = max(last, taken) + 1
         if is_duplicate or store.results.add(flow, step, item, StepState.DONE, source, body, NOTIFICATION_RETENTION):
             break  # otherwise a concurrent notification has taken this number
-    store.wake_if_ready(flow)
+    latest = store.wake_if_ready(flow)
+    if latest is not None and latest.state in ENDED:  # it has ended meanwhile, and may have deleted its rows already
+        store.results.forget_named(flow, [step])
 
 
 def _waits_in_outbox(store: FlowStore, deadline: float) -> bool:

@@ -97,11 +97,13 @@ class FlowStore:
         event_id = timer_id(flow, record, record.suspension.operation)
         self.publish(self.signals, lambda: [message_for(Timer(flow, record.lease), event_id, ordered=False)], seconds)
 
-    def wake_if_ready(self, flow: str) -> None:
-        """Wakes the flow if it is suspended and has what it waits for. Call it after storing something for it."""
+    def wake_if_ready(self, flow: str) -> Stored | None:
+        """Wakes the flow if it is suspended and has what it waits for, and returns its state. Call it after storing
+        something for it."""
         stored = self.load(flow)
         if stored is not None and stored.state is FlowState.WAITING and self._is_ready(flow, stored):
             self._wake(flow, stored.record)
+        return stored
 
     def is_notified(self, flow: str, record: Record) -> bool:
         awaited = record.suspension.notifications.items()
