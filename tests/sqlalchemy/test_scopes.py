@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import httpx
 import pytest
 import sqlmodel
-from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, WebSocket
 from fastapi.testclient import TestClient
 from flask import Flask, abort
 from flask_sqlalchemy import SQLAlchemy
@@ -27,6 +27,7 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.errors import SettingsError
+from postroom.live import asend_event, send_event
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import PATIENCE
@@ -216,3 +217,50 @@ def test_the_event_of_a_finished_step_survives_a_later_failure(shop: Shop, reque
     room.drain(raises=False)
     assert room.published(shop.jobs) == ["announced"]
     sessions.remove()
+
+
+@on_sqlite
+def test_a_workers_live_events_wait_only_for_a_transaction(shop: Shop, request: pytest.FixtureRequest) -> None:
+    bind(shop.engine)
+    exports: Queue[int] = Queue("exports", int)
+
+    @assign_queue(exports)
+    def export(_: int) -> None:
+        with Session(shop.engine) as session:
+            session.execute(select(Order))
+            send_event("progress", to="ada")
+            session.add(Order())
+            send_event("after a change", to="ada")
+            session.rollback()
+            session.begin()
+            send_event("after begin", to="ada")
+            session.rollback()
+
+    room = request.getfixturevalue("postroom")
+    queue_json_publish(exports, 1)
+    room.drain()
+    assert [each.payload for each in room.live_events()] == ["progress"]
+
+
+@on_sqlite
+def test_live_events_wait_for_a_request_but_not_for_a_websocket(shop: Shop, request: pytest.FixtureRequest) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine()), app=(app := FastAPI()))
+
+    @app.post("/")
+    async def fail() -> None:
+        async with sessions():
+            await asend_event("failed", to="ada")
+            raise HTTPException(409)
+
+    @app.websocket("/")
+    async def chat(socket: WebSocket) -> None:
+        async with sessions() as session:
+            await session.execute(select(Order))
+            await asend_event("joined", to="ada")
+            await socket.accept()
+            await socket.receive()
+
+    room, client = request.getfixturevalue("postroom"), TestClient(app)
+    client.post("/")
+    with client.websocket_connect("/"):
+        assert [each.payload for each in room.live_events()] == ["joined"]

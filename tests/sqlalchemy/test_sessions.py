@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -88,7 +89,7 @@ def test_after_a_commit_and_a_refresh_the_event_is_published_at_the_close(shop: 
 
 
 @on_sqlite
-@pytest.mark.parametrize("how", ["added", "executed", "modified", "failed", "explicit"])
+@pytest.mark.parametrize("how", ["added", "executed", "connection", "bulk", "modified", "failed", "explicit"])
 def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how: str, caplog: Any) -> None:
     bind(shop.engine)
     with Session(shop.engine) as session, session.begin():
@@ -99,6 +100,10 @@ def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how:
             session.add(Order())
         elif how == "executed":
             session.execute(text("DELETE FROM orders"))
+        elif how == "connection":
+            session.connection().exec_driver_sql("DELETE FROM orders")
+        elif how == "bulk":
+            session.bulk_insert_mappings(Order, [{"number": 2}])
         elif how == "modified":
             session.get_one(Order, 1).email = "ada@example.com"
         elif how == "failed":
@@ -108,7 +113,7 @@ def test_an_event_that_is_discarded_without_a_rollback_is_named(shop: Shop, how:
     assert warning.startswith(f"the event {event_id} for queue 'jobs' is discarded")
 
 
-@on_sqlite
+@on_postgres
 def test_a_session_that_only_reads_needs_no_commit(shop: Shop, caplog: Any) -> None:
     bind(shop.engine)
     try:
@@ -117,6 +122,8 @@ def test_a_session_that_only_reads_needs_no_commit(shop: Shop, caplog: Any) -> N
         with Session(shop.engine) as session:
             session.execute(select(Order))
             session.execute(text("select 1"))
+            session.execute(text("SET LOCAL shop.tenant = 'ada'"))
+            session.connection().execute(select(select(Order).cte()))
             shop.publish("read")
     assert (shop.arrived(), caplog.messages) == (["read"], [])
 
@@ -265,3 +272,32 @@ def test_what_a_closed_session_cannot_publish_waits_in_the_outbox(shop: Shop) ->
         assert session.scalar(text("SELECT count(*) FROM postroom_outbox")) == 1
     shop.use_outbox()
     assert shop.arrived() == ["read"]
+
+
+@on_sqlite
+@pytest.mark.parametrize("ending", ["close", "rollback"])
+def test_the_thread_of_a_cancelled_publish_does_not_outlive_the_transaction(shop: Shop, ending: str) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine()))
+    started, go_on, done = threading.Event(), threading.Event(), threading.Event()
+
+    class Slow(ThreadPoolExecutor):
+        def submit(self, call: Any) -> Any:  # type: ignore[override]
+            future = super().submit(lambda: (started.set(), go_on.wait(PATIENCE), call()))
+            future.add_done_callback(lambda _: done.set())
+            assert started.wait(PATIENCE)
+            return future
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(Slow())
+        async with sessions() as session:
+            session.add(Order())
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await aqueue_json_publish(shop.jobs, "cancelled")
+            await getattr(session, ending)()
+            go_on.set()
+            assert done.wait(PATIENCE)
+            await session.commit()
+
+    asyncio.run(main())
+    assert shop.arrived() == []

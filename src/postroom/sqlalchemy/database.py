@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from postroom.alembic import ignore_tables
 from postroom.brokers.base import ResultsTable
 from postroom.errors import DeclarationError, PostroomError, SettingsError
+from postroom.live.send import EVENTS
 from postroom.outbox.database import Database
 from postroom.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
 from postroom.publish.publish import deliver, surrounded
@@ -87,7 +88,7 @@ class SQLAlchemyDatabase:
         if using is not None:
             raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
         uses = self._candidates()
-        if not uses:
+        if not uses or (queue == EVENTS and _would_wait_in_vain(uses)):
             publish_in_order(queue, messages, delay)
         elif messages:
             write = partial(insert, queue=queue, messages=messages, delay=delay)
@@ -113,7 +114,7 @@ class SQLAlchemyDatabase:
             held.write_into(transaction, use)
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
-        return partial(_among, tuple(self._candidates()), act)
+        return sessions.for_thread(act, self.binding)
 
     def around_step(self) -> AbstractContextManager[object]:
         return scopes.blocking_scope()
@@ -124,6 +125,7 @@ class SQLAlchemyDatabase:
     def _candidates(self) -> list[sessions.Use]:
         uses = sessions.candidates(self.binding)
         if not uses:
+            sessions.refuse_if_late()
             sessions.warn_of_parents_transaction(self.binding)
         return uses
 
@@ -174,6 +176,7 @@ class _Greenlets:
     wait = staticmethod(getattr(util, "await_", None) or util.await_only)  # version 2.0 has only the second
 
 
-def _among(uses: tuple[sessions.Use, ...], act: Callable[[], T]) -> T:
-    with sessions.among(uses):
-        return act()
+def _would_wait_in_vain(uses: list[sessions.Use]) -> bool:
+    """Returns whether these sessions could hold a live event for long, although they have nothing to commit."""
+    scope = sessions.scope.get()
+    return scope is not None and scope.is_long and all(map(held.only_reads, uses))

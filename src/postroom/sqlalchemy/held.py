@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.brokers import process_hooks
 from postroom.errors import PostroomError
@@ -60,7 +60,8 @@ _watched: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 
 
 def hold(uses: list[Use], held: Held) -> None:
-    """Adds a publish or a cancellation to the first of these sessions."""
+    """Adds a publish or a cancellation to the first of these sessions. Raises PostroomError."""
+    sessions.refuse_if_late()
     held.scope, held.handling = sessions.scope.get(), id(sys.exception())
     held.outer = [(use, use.rollbacks) for use in uses[1:]]
     _add(uses[0], held)
@@ -191,6 +192,14 @@ def is_holding(use: Use) -> bool:
 def has_changes(use: Use) -> bool:
     session = use.session()
     return use.changed or (session is not None and bool(session.new or session.deleted or session.dirty))
+
+
+def only_reads(use: Use) -> bool:
+    """Returns whether the session has no changes, and is in no transaction that was begun on purpose."""
+    session = use.session()
+    transaction = None if session is None else session.get_nested_transaction() or session.get_transaction()
+    is_begun = transaction is not None and transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
+    return not (use.managed or is_begun or has_changes(use))
 
 
 def _warn(held: Held, why: str) -> None:

@@ -44,7 +44,7 @@ def around_worker(handler: Handler) -> Handler:
 
     async def run_async(attempt: Attempt) -> Any:
         with sessions.among(None):
-            return await _in_scope(lambda: handler(attempt))
+            return await _in_scope(lambda: handler(attempt), is_long=True)
 
     return run_async if inspect.iscoroutinefunction(handler) else run
 
@@ -52,7 +52,7 @@ def around_worker(handler: Handler) -> Handler:
 @contextmanager
 def blocking_scope() -> Iterator[None]:
     """Surrounds a worker or a step. If a session outlives it and holds events, its end waits for the broker."""
-    scope = Scope()
+    scope = Scope(is_long=True)
     try:
         with _entered(scope):
             yield
@@ -73,8 +73,8 @@ def _entered(scope: Scope) -> Iterator[None]:
         sessions.scope.reset(token)
 
 
-async def _in_scope(run: Callable[[], Awaitable[Any]]) -> Any:
-    scope = Scope()
+async def _in_scope(run: Callable[[], Awaitable[Any]], is_long: bool) -> Any:
+    scope = Scope(is_long)
     try:
         with _entered(scope):
             return await run()
@@ -94,7 +94,7 @@ class _Middleware:
         for value in request.get("state", {}).values():  # other middleware may have set ``request.state.db``
             if isinstance(session := getattr(value, "sync_session", value), Session):
                 sessions.adopt(session)
-        await _in_scope(lambda: self.app(request, receive, send))
+        await _in_scope(lambda: self.app(request, receive, send), is_long=request["type"] == "websocket")
 
 
 class _FlaskScope(Scope):

@@ -12,21 +12,23 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 from sqlalchemy.orm import Session
 
-from postroom.errors import SettingsError
+from postroom.errors import PostroomError, SettingsError
 from postroom.runtime.runtime import current
 
 from .binding import Binding
 
 log = logging.getLogger("postroom")
+
+T = TypeVar("T")
 
 _USE: Final = "postroom.use"
 _numbers = itertools.count()
@@ -57,9 +59,11 @@ class _Entry(Struct, frozen=True):
 
 
 class Scope:
-    """A request, or the run of a worker. ``holding`` are the sessions that events of this scope have joined."""
+    """A request, or the run of a worker. ``holding`` are the sessions that events of this scope have joined.
+    ``is_long``: it is a worker or a WebSocket, which may run for hours."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_long: bool = False) -> None:
+        self.is_long = is_long
         self.task = _task()
         self.shared: list[Use] = []
         self.holding: set[Use] = set()
@@ -69,6 +73,8 @@ class Scope:
 scope: Final[ContextVar[Scope | None]] = ContextVar("postroom_scope", default=None)
 _entries: Final[ContextVar[tuple[_Entry, ...]]] = ContextVar("postroom_sessions", default=())
 _chosen: Final[ContextVar[tuple[Use, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
+_awaited_in: Final[ContextVar[tuple[Use, int] | None]] = ContextVar("postroom_awaited_in", default=None)
+"""The session of the task that waits for this thread, and its number of rollbacks when the task began to wait."""
 _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
 
@@ -100,6 +106,32 @@ def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
     finally:
         _chosen.reset(chosen)
         _entries.reset(entries)
+
+
+def for_thread(act: Callable[[], T], binding: Binding) -> Callable[[], T]:
+    """Returns a function that calls ``act`` on another thread, where it finds the sessions of this task."""
+    uses = tuple(candidates(binding))
+    if not uses:
+        warn_of_parents_transaction(binding)
+    awaited_in = (uses[0], uses[0].rollbacks) if uses else None
+
+    def call() -> T:
+        token = _awaited_in.set(awaited_in)
+        try:
+            with among(uses):
+                return act()
+        finally:
+            _awaited_in.reset(token)
+
+    return call
+
+
+def refuse_if_late() -> None:
+    """Raises PostroomError if this thread's task has left its transaction, as it does when it is cancelled."""
+    if (awaited_in := _awaited_in.get()) is not None:
+        use, rollbacks = awaited_in
+        if not use.is_open or use.rollbacks != rollbacks:
+            raise PostroomError("nothing was published, because the session ended before the event could join it")
 
 
 def candidates(binding: Binding) -> list[Use]:

@@ -1,17 +1,18 @@
 """Follows the life of every session, from the first call of ``bind`` on.
 
-SQLAlchemy has no events for the creation and the closing of a session, or for a rollback before its first statement.
-So those methods are wrapped.
+SQLAlchemy has no events for the creation and the closing of a session, for a rollback before its first statement, or
+for the methods that bypass ``execute``. So those methods are wrapped.
 """
 
 import asyncio
+import re
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 
-from sqlalchemy import TextClause, event
+from sqlalchemy import Connection, TextClause, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 from sqlalchemy.util import await_only
 from sqlalchemy.util.concurrency import in_greenlet
@@ -19,12 +20,15 @@ from sqlalchemy.util.concurrency import in_greenlet
 from postroom.outbox.after_commit import wake_now
 
 from . import held
-from .sessions import known_use, note, scope
+from .sessions import Use, known_use, note, scope
 
 _closing_for: Final[ContextVar[BaseException | None]] = ContextVar("postroom_closing_for", default=None)
 """The exception for which an async session is closed. Its blocking half runs on another stack, and cannot see it."""
 
 _COMMITTED: Final = "postroom.committed"
+_WATCHED: Final = "postroom.watched"
+
+_CHANGES_NOTHING: Final = re.compile(r"\s*(select|set|show|savepoint|release|rollback)\b", re.IGNORECASE)
 
 
 def track_sessions() -> None:
@@ -42,6 +46,10 @@ def _track_blocking() -> None:
         ("close", _close),
         ("reset", _close),
         ("invalidate", _close),
+        ("connection", _watch_connection),
+        ("bulk_save_objects", _write_in_bulk),
+        ("bulk_insert_mappings", _write_in_bulk),
+        ("bulk_update_mappings", _write_in_bulk),
     ):
         if hasattr(Session, name):
             setattr(Session, name, _wrapped(getattr(Session, name), around))
@@ -71,10 +79,10 @@ def _track_async(kind: Any) -> None:
     kind.close, kind.__aexit__ = passing_the_exception(kind.close), passing_the_exception(kind.__aexit__)
 
 
-def _wrapped(method: Callable[..., None], around: Callable[[Session, Callable[[], None]], None]) -> Any:
+def _wrapped(method: Callable[..., Any], around: Callable[[Session, Callable[[], Any]], object]) -> Any:
     @wraps(method)
-    def wrapper(self: Session, *arguments: Any, **options: Any) -> None:
-        around(self, lambda: method(self, *arguments, **options))
+    def wrapper(self: Session, *arguments: Any, **options: Any) -> object:
+        return around(self, lambda: method(self, *arguments, **options))
 
     return wrapper
 
@@ -122,9 +130,27 @@ def _changed(session: Session, *_: object) -> None:
 
 def _executes(state: ORMExecuteState) -> None:
     use, statement = note(state.session), state.statement
-    if not state.is_select and not (
-        isinstance(statement, TextClause) and statement.text.lstrip()[:6].lower() == "select"
-    ):
+    if not state.is_select and not (isinstance(statement, TextClause) and _CHANGES_NOTHING.match(statement.text)):
+        use.changed = True
+
+
+def _write_in_bulk(session: Session, write: Callable[[], None]) -> None:
+    _changed(session)
+    write()
+
+
+def _watch_connection(session: Session, connect: Callable[[], Connection]) -> Connection:
+    """Notices the writes on a connection that the session hands out, until its transaction ends."""
+    connection, use = connect(), note(session)
+    if not use.changed and connection not in (watched := session.info.setdefault(_WATCHED, {})):
+        watched[connection] = partial(_executes_on_connection, use)
+        event.listen(connection, "before_cursor_execute", watched[connection])
+    return connection
+
+
+def _executes_on_connection(use: Use, _: Any, cursor: Any, sql: str, values: Any, context: Any, many: bool) -> None:
+    is_select = getattr(getattr(context, "invoked_statement", None), "is_select", False)
+    if not is_select and not _CHANGES_NOTHING.match(sql):
         use.changed = True
 
 
@@ -152,6 +178,8 @@ def _after_rollback(session: Session, transaction: SessionTransaction | None) ->
 
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
+        for connection, listener in session.info.pop(_WATCHED, {}).items():
+            event.remove(connection, "before_cursor_execute", listener)
         is_committed = session.info.pop(_COMMITTED, False)
         if (use := known_use(session)) is not None:
             use.committing = False
