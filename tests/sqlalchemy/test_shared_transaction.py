@@ -357,7 +357,10 @@ def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
         calls = count(1)
 
         def trace(frame: FrameType, *_: object) -> None:
-            if frame.f_globals.get("__name__", "").startswith(("postroom.", "contextlib")) and next(calls) == strike:
+            module = frame.f_globals.get("__name__", "")
+            if module == "postroom.outbox.after_commit":
+                return  # an earlier test may have installed its listener, which the pool calls without any protection
+            if module.startswith(("postroom.", "contextlib")) and next(calls) == strike:
                 raise TimeLimitReached("here")
 
         before = sys.gettrace()
