@@ -158,6 +158,14 @@ def test_small_queues_share_a_consumer_and_an_executor(local: Project, superviso
         assert executors == {"postroom-shop-shared": 2, "postroom-shop-queue@kettles": 1}
 
 
+def test_systemd_lets_the_programs_write_a_bound_sqlite_database(local: Project) -> None:
+    (local.folder / "shop" / "__init__.py").write_text(
+        "import sqlalchemy, postroom.sqlalchemy\n"
+        "postroom.sqlalchemy.bind(sqlalchemy.create_engine('sqlite:////srv/shop/instance/shop.db'))\n"
+    )
+    assert "ReadWritePaths=-/srv/shop/instance\n" in local.ok("deploy", "systemd")
+
+
 def test_what_came_from_the_environment_is_in_the_file_and_what_the_application_says_is_not(local: Project) -> None:
     passed_on(local, POSTROOM_PUBLISH_TIMEOUT="2.5", POSTROOM_BROKER="sqlite:///one.db")
     where = f"sqlite:///{local.folder}/one.db"

@@ -15,6 +15,7 @@ from msgspec import Struct, structs
 from postroom.errors import DeclarationError, SettingsError
 from postroom.policy.checks import CheckState
 from postroom.queues import registry
+from postroom.queues.discovery import NAME_THE_FACTORY
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import connect, settings
 from postroom.settings import DEFAULT_GRACE, Settings
@@ -112,7 +113,7 @@ def plan(
     assignments = {queue: each for queue, each in registry.assignments().items() if queue not in companions}
     dedicated = [queue for queue, assignment in assignments.items() if assignment.options.dedicated]
     if not assignments:
-        raise DeclarationError(f"there is nothing to deploy: no queue of {app} has a worker")
+        raise DeclarationError(f"there is nothing to deploy: no queue of {app} has a worker. {NAME_THE_FACTORY}")
     _refuse_secrets(current)
     broker = connect(current.broker, current.secrets)
     if not broker.other_processes:
@@ -133,6 +134,7 @@ def plan(
     if broker.file is not None:
         # The temporary folder has links to the sockets by which processes wake each other.
         programs.written += [str(broker.file.parent), tempfile.gettempdir()]
+    programs.written += [str(source.file.parent) for source in sources() if source.file is not None]
     programs.written = sorted(set(programs.written))
     made = Plan(
         **structs.asdict(programs),

@@ -6,11 +6,14 @@ import inspect
 import pkgutil
 import re
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from postroom.errors import DeclarationError, did_you_mean
 from postroom.runtime.runtime import current
 from postroom.settings import CELERY_PREFIX, DJANGO
+
+NAME_THE_FACTORY: Final = "If the application has a factory, name it, as in --app shop:create_app"
+"""The advice in errors about something that an app factory may not have set up yet."""
 
 _created: dict[tuple[ModuleType, str], object] = {}
 """The applications that factories have returned. A command may load its application several times."""

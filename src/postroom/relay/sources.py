@@ -3,6 +3,7 @@
 import importlib
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
@@ -16,12 +17,13 @@ from postroom.runtime.runtime import current, settings
 class Source(Struct, frozen=True):
     """A database with an outbox. ``open`` returns a new connection for the calling thread, or raises OutboxError.
     ``used`` is False if the database is the broker too, so that its outbox can have only old rows. ``make`` is the
-    command that creates its tables."""
+    command that creates its tables. ``file`` is that of an SQLite database, if it is known."""
 
     name: str
     open: Callable[[], Database]
     used: bool = True
     make: str = "postroom relay --create-tables"
+    file: Path | None = None
 
 
 def sources() -> list[Source]:

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import URL, Connection, Engine, create_engine
@@ -93,6 +94,14 @@ class Binding:
     def is_in_memory(self) -> bool:
         """Whether the database is one of SQLite in memory, which other connections do not see."""
         return _in_memory(self.url)
+
+    @property
+    def file(self) -> Path | None:
+        """The database's file on SQLite, and otherwise None."""
+        url = self.url
+        if url.get_backend_name() != "sqlite" or not url.database or _in_memory(url):
+            return None
+        return Path(url.database.removeprefix("file:")).resolve()
 
     def connections(self) -> list[Connection]:
         """Returns the connections that a test has given to the bound factories in place of their engines."""

@@ -40,7 +40,7 @@ class Outbox:
         """Returns the outbox, unless no other connection could read it."""
         with suppress(SettingsError):  # the application has no engine yet
             if not self._binding.is_in_memory and self._binding.url.get_backend_name() in SQLALCHEMY_VENDORS:
-                return [Source(NAME, self.open, not self._has_broker())]
+                return [Source(NAME, self.open, not self._has_broker(), file=self._binding.file)]
         return []
 
     def open(self) -> Database:
