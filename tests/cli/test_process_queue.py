@@ -61,10 +61,9 @@ def test_mistakes(local: Project) -> None:
     workers.rename(workers.with_name("tasks.py"))  # as Celery calls it
     idle = local.command("process_queue", "--all")
     assert idle.status == 1
-    assert (
-        "assign one with @assign_queue, in the workers.py of an installed Django app, or in the module that"
-        in idle.err
-    )
+    assert "with @job or @assign_queue, in the workers.py of an installed Django app, or in the module" in idle.err
+    for refused in (idle, local.command("run"), local.command("deploy", "systemd")):
+        assert "--app shop:create_app" in refused.err
     del local.environment["POSTROOM_APP"]
     nameless = local.command("process_queue", "--all")
     assert nameless.status == 2

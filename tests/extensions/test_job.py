@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from postroom import Queue, Run, assign_queue, current_event, event_status, flow, job, queue_json_publish
-from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.job import JobOptions, PublishOptions
 from postroom.runtime import runtime
 
@@ -219,3 +219,11 @@ def test_two_jobs_with_one_name_are_refused_with_both_places():
 
         @job("notify")
         def other(): ...
+
+
+def test_a_job_is_not_taken_for_its_queue(postroom):
+    @job
+    def welcome(user_id: int) -> None: ...
+
+    with pytest.raises(UnknownQueue, match="the job 'welcome' is no queue: give its attribute queue"):
+        postroom.published(welcome)

@@ -5,6 +5,7 @@ from typing import Final, Literal
 
 from postroom.errors import DeclarationError, UnknownQueue, did_you_mean
 from postroom.executor.protocol import Declared, QueueDeclaration
+from postroom.queues.discovery import NAME_THE_FACTORY
 
 log = logging.getLogger("postroom")
 
@@ -20,7 +21,10 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
     Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has no worker."""
     known = {queue.name: queue for queue in declared.queues}
     if not known:
-        raise DeclarationError(f"no queue has a worker in this application: assign one with @assign_queue, {WHERE}")
+        raise DeclarationError(
+            f"no queue has a worker in this application: assign one with @job or @assign_queue, {WHERE}. "
+            f"{NAME_THE_FACTORY}"
+        )
     if declared.without_worker and choice in ("all", "shared"):
         log.warning("no worker here for %s: workers are found %s", in_short(declared.without_worker), WHERE)
     if choice == "all":

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
 from postroom.queues import registry
+from postroom.queues.discovery import NAME_THE_FACTORY
 from postroom.queues.signals import Drop, Retry
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
@@ -107,7 +108,7 @@ def _database(queue: str) -> ApplicationDatabase:
     if database is None:
         raise DeclarationError(
             f"queue {queue!r} has a worker declared once=True, which needs the application's database: "
-            f"{HOW_TO_GIVE}, or remove once=True and make the worker idempotent"
+            f"{HOW_TO_GIVE}, or remove once=True and make the worker idempotent. {NAME_THE_FACTORY}"
         )
     return database
 

@@ -15,6 +15,8 @@ def queue(name: Queue[Any] | str) -> Queue[Any]:
     if isinstance(name, Queue):
         return name
     if not isinstance(name, str):
+        if isinstance(its := getattr(name, "queue", None), Queue):
+            raise UnknownQueue(f"the job {its.name!r} is no queue: give its attribute queue, or call its enqueue")
         raise UnknownQueue(f"{name!r} is no queue: give a Queue, or the name of one")
     registry = current().registry
     if name not in registry.queues:

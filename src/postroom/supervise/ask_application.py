@@ -14,6 +14,7 @@ from postroom.child_processes import python
 from postroom.errors import DeclarationError, PostroomError
 from postroom.operate.import_application import load
 from postroom.queues import registry
+from postroom.queues.discovery import NAME_THE_FACTORY
 from postroom.queues.project import is_own
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import settings
@@ -65,7 +66,10 @@ def _answer(fd: int, app: str) -> None:
             current.live_secret is not None,
         )
         if not answer.workers and not answer.programs:
-            answer.mistake = "there is nothing to run: no queue has a worker, and the setting programs is empty"
+            answer.mistake = (
+                "there is nothing to run: no queue has a worker, and the setting programs is empty. "
+                f"{NAME_THE_FACTORY}"
+            )
         answer.folders = _folders(current.base_dir)
     except PostroomError as error:
         answer = Application(folders=_folders(str(Path.cwd())), mistake=str(error))
