@@ -13,9 +13,9 @@ def main() -> int:
 
 
 def _load_dashboard() -> ModuleType:
-    from postroom.mount import alone
+    from postroom.mount import standalone
 
-    return alone
+    return standalone
 
 
 if __name__ == "__main__":

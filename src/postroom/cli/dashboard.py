@@ -32,15 +32,15 @@ def run(args: Any) -> None:
             '"queues/", include("postroom.django.dashboard.urls")) to its URLs'
         )
     settings_for(args)
-    alone = args.load_dashboard()  # ``postroom.__main__`` provides it
-    app, token = alone.application()
+    standalone = args.load_dashboard()  # ``postroom.__main__`` provides it
+    app, token = standalone.application()
     broker_for(args)
     from .log import log_to_stderr
 
     log_to_stderr()
     host, port = args.listen
     try:
-        server = alone.server(app, host, port)
+        server = standalone.server(app, host, port)
     except OSError as error:
         what = error.strerror or error
         raise PostroomError(f"cannot listen on {host}:{port} ({what}): give another port with --listen") from None

@@ -1,3 +1,5 @@
+"""What a transaction has published in a test, until it is known whether it commits."""
+
 import itertools
 from collections.abc import Sequence
 
