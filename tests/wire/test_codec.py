@@ -315,3 +315,24 @@ def test_text_of_a_subclass_of_str_is_text() -> None:
         __slots__ = ()
 
     assert Codec(Any).encode("q", {"html": Safe("<b>é</b>")}) == '{"html":"<b>é</b>"}'.encode()
+
+
+def test_fields_that_a_subclass_adds_to_a_model_inside_are_not_stored() -> None:
+    class User(pydantic.BaseModel):
+        full_name: str = pydantic.Field(alias="fullName")
+
+    class NewUser(User):
+        password: str
+
+    class Open(pydantic.BaseModel, extra="allow"):
+        pass
+
+    class Note(Open):
+        text: str
+
+    new = NewUser(fullName="Ada", password="secret")
+    for kind, payload in ((User | None, new), (dict[str, list[User]], {"users": (new,)})):
+        body = Codec(kind).encode("q", payload)
+        assert b"Ada" in body and b"secret" not in body
+    assert b"secret" in Codec(list[User | NewUser]).encode("q", [new])  # the worker gets these
+    assert b"hello" in Codec(list[Open]).encode("q", [Note(text="hello")])

@@ -106,7 +106,9 @@ class Codec(Generic[P]):
                 body = self._dump(payload)
             else:
                 body = _encode_with_models(payload) if self._contains_models else _encode(payload)
-                self.decode(body)
+                arriving = self.decode(body)
+                if self._contains_models and (declared := _as_declared(payload, arriving)) != payload:
+                    body = _encode_with_models(declared)
         except (BadBody, TypeError, ValueError, OverflowError, RecursionError) as error:
             says_where = isinstance(error, BadBody | RecursionError) or is_pydantic(type(payload))
             reason = error if says_where else _where(payload, error)
@@ -162,6 +164,19 @@ class Codec(Generic[P]):
         if first is None:
             raise refused
         return first  # a subclass, for example, never equals what arrives
+
+
+def _as_declared(sent: Any, arriving: Any) -> Any:
+    """Returns the payload without the fields that subclasses add to its models. The worker would not get them, and
+    they may be secret, like the password that a ``UserCreate`` adds to a ``UserBase``."""
+    if isinstance(sent, dict) and isinstance(arriving, dict):
+        return {key: _as_declared(each, arriving.get(key)) for key, each in sent.items()}
+    if isinstance(sent, list | tuple) and isinstance(arriving, list | tuple) and len(sent) == len(arriving):
+        return list(map(_as_declared, sent, arriving))
+    model = type(arriving)
+    if is_pydantic(model) and model in type(sent).__mro__[1:] and not arriving.model_extra:
+        return model.model_construct(**{name: getattr(sent, name) for name in model.model_fields})
+    return sent
 
 
 def _refuse_unknown(type: Any) -> None:
