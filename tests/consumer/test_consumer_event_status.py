@@ -13,6 +13,7 @@ from postroom.runtime import runtime
 from postroom.runtime.runtime import override
 from testbed.rabbit import RabbitNode
 from tests.consumer.stage import Stage
+from tests.project import Project
 
 APP = "tests.apps.kept"
 
@@ -78,3 +79,13 @@ def test_on_rabbitmq(tmp_path: Path, rabbit_node: RabbitNode) -> None:
     finally:
         runtime.swap(snapshot)
         stage.end()
+
+
+def test_an_id_from_a_url_may_contain_nul(project: Project) -> None:
+    snapshot = runtime.swap(runtime.current().copy())
+    override(broker=project.broker)
+    try:
+        assert event_status(Queue("asked"), "a\0") == EventStatus("unknown")
+    finally:
+        override(broker=None)
+        runtime.swap(snapshot)

@@ -89,10 +89,10 @@ def check_id(queue: str, event_id: str) -> None:
 
 def may_be_id(queue: str, event_id: str) -> bool:
     """Returns whether a broker can look up this id. This is laxer than ``check_id``, because other programs choose
-    their own ids. Raises PostroomError if it is not a string."""
+    their own ids. PostgreSQL refuses NUL in a text. Raises PostroomError if the id is not a string."""
     if not isinstance(event_id, str):
         check_id(queue, event_id)
-    return _length(event_id) >= 0
+    return _length(event_id) >= 0 and "\0" not in event_id
 
 
 def check_headers(queue: str, headers: Mapping[str, object]) -> None:
