@@ -120,7 +120,8 @@ def test_flask_has_its_session_in_every_function():
         payloads_visible_to=lambda user, queue: queue in flask.session["queues"],
     )
     client = site.test_client()
-    for user in (None, "root", {"is_superuser": "false"}, {**ROOT, "is_authenticated": False}, {"is_staff": True}):
+    refused = [{"is_superuser": "false"}, {**ROOT, "is_authenticated": False}, {**ROOT, "is_active": False}]
+    for user in (None, "root", *refused, {"is_staff": True}):
         with client.session_transaction() as session:
             session.update(user=user, queues=["orders"])
         page = client.get("/queues/queue/orders/waiting/")

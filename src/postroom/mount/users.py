@@ -8,8 +8,10 @@ from postroom.errors import PostroomError
 
 
 def logged_in(user: Any) -> bool:
-    """Returns False for None and other false values, and for the anonymous users of Flask-Login and Starlette."""
-    return bool(user) and (_field(user, "is_authenticated") is None or flag(user, "is_authenticated"))
+    """Returns False for None and other false values, for the anonymous users of Flask-Login and Starlette, and for a
+    user who has been deactivated."""
+    states = ("is_authenticated", "is_active")
+    return bool(user) and all(_field(user, name) is None or flag(user, name) for name in states)
 
 
 def flag(user: Any, name: str) -> bool:
