@@ -333,6 +333,7 @@ def test_fields_that_a_subclass_adds_to_a_model_inside_are_not_stored() -> None:
     new = NewUser(fullName="Ada", password="secret")
     for kind, payload in ((User | None, new), (dict[str, list[User]], {"users": (new,)})):
         body = Codec(kind).encode("q", payload)
-        assert b"Ada" in body and b"secret" not in body
+        assert b"Ada" in body
+        assert b"secret" not in body
     assert b"secret" in Codec(list[User | NewUser]).encode("q", [new])  # the worker gets these
     assert b"hello" in Codec(list[Open]).encode("q", [Note(text="hello")])
