@@ -59,6 +59,15 @@ def test_events_follow_the_commit_and_the_rollback(shop: Shop) -> None:
 
 
 @on_postgres
+def test_the_outbox_is_created_while_the_pool_is_empty(shop: Shop) -> None:
+    shop.use_outbox()
+    bind(engine := create_engine(shop.url, pool_size=1, max_overflow=0))
+    with Session(engine) as session, session.begin():
+        shop.publish("first")
+    assert shop.arrived() == ["first"]
+
+
+@on_postgres
 def test_savepoints_and_an_explicit_connection_keep_the_order(shop: Shop) -> None:
     bind(sessions := sessionmaker(shop.engine))
     with sessions.begin() as session:
