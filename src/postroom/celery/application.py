@@ -9,6 +9,7 @@ from celery.app.utils import find_app
 from postroom.errors import SettingsError
 from postroom.runtime.runtime import current
 
+from . import backend_extension, beat
 from .extension import CeleryExtension
 from .queues import names, queue_of
 
@@ -26,6 +27,8 @@ def load(name: str) -> None:
     try:
         app.loader.import_default_modules()
         app.finalize(auto=True)
+        backend_extension.install(app)
+        beat.install(app)
         for each in names(app):
             extension.declare(queue_of(each).name)
     except BaseException:

@@ -29,14 +29,18 @@ class Tick(Struct, frozen=True):
 
 class Schedule(Struct, frozen=True):
     """When the events of a queue are due: at each multiple of ``seconds`` since midnight UTC of 1970-01-01, or at the
-    times of a ``cron`` expression in a ``timezone``."""
+    times of a ``cron`` expression in a ``timezone``. ``weekdays`` keeps only those times that are on these days,
+    where Sunday is 0. The expression cannot say that, because it matches the day of the month *or* the weekday."""
 
     seconds: float = 0.0
     cron: str = ""
     timezone: str = "UTC"
     missed: Missed = "latest"
+    weekdays: tuple[int, ...] = ()
 
     def __str__(self) -> str:
+        if self.weekdays:
+            return f"{self.cron} {self.timezone}, only on weekday {','.join(map(str, self.weekdays))}"
         if self.cron:
             return f"{self.cron} {self.timezone}"
         unit = next(unit for unit in "dhms" if self.seconds % UNIT_SECONDS[unit] == 0 or unit == "s")
@@ -51,7 +55,10 @@ class Schedule(Struct, frozen=True):
         from cronsim import CronSim
 
         # Within an hour that exists twice, CronSim also names times of the first one.
-        times = (each.astimezone(UTC) for each in CronSim(self.cron, moment.astimezone(_zone(self.timezone))))
+        local = CronSim(self.cron, moment.astimezone(_zone(self.timezone)))
+        times = (
+            each.astimezone(UTC) for each in local if not self.weekdays or each.isoweekday() % 7 in self.weekdays
+        )
         return next(time for time in times if time > moment)
 
     def due(self, since: datetime, now: datetime) -> list[datetime]:

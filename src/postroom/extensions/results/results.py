@@ -28,8 +28,8 @@ _NOT_ENDED: Final = tuple(map(int, NOT_ENDED))
 _COLUMNS: Final = "step, item, state, source, body, at"
 _EVENT: Final = "queue = %s AND event = %s"
 # With ``step = ''``, PostgreSQL may choose the partial index of flows, and read all flows of the queue to find one.
-_IS_OWN: Final = "step <= '' AND item = 0"
-_OWN: Final = f"{_EVENT} AND {_IS_OWN}"
+IS_OWN: Final = "step <= '' AND item = 0"
+_OWN: Final = f"{_EVENT} AND {IS_OWN}"
 _ADD: Final = f"""
 INSERT INTO results (queue, event, expires, {_COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s)
 ON CONFLICT DO NOTHING
@@ -45,8 +45,8 @@ _VERSION: Final = "abs(at - %s) < 0.0004"
 _IS_OPEN: Final = (
     f"step = %s AND item = 0 AND state IN ({StepState.RESERVED:d}, {StepState.STARTED:d}) AND source LIKE %s"
 )
-_ADD_IF_VERSION: Final = _ADD_IF.format(f"{_IS_OWN} AND {_VERSION}")
-_ADD_IF_ALIVE: Final = _ADD_IF.format(f"{_IS_OWN} AND state NOT IN {_ENDED}")
+_ADD_IF_VERSION: Final = _ADD_IF.format(f"{IS_OWN} AND {_VERSION}")
+_ADD_IF_ALIVE: Final = _ADD_IF.format(f"{IS_OWN} AND state NOT IN {_ENDED}")
 _ADD_IF_OPEN: Final = _ADD_IF.format(_IS_OPEN)
 _AWAITS_ITEM: Final = f"""
 SELECT 1 FROM results WHERE {_EVENT} AND {_IS_OPEN}

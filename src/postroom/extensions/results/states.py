@@ -72,3 +72,5 @@ class ResultState(IntEnum):
     """``body`` is what the worker returned."""
     BURIED = 3
     """``body`` is the reason of the dead letter."""
+    OPEN = 4
+    """Only for Celery's tasks, whose ``body`` is always in Celery's format: any state but success."""

@@ -1,0 +1,181 @@
+"""Celery's result backend on the table ``results``: ``result_backend = "postroom://"``."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from kombu.utils.encoding import ensure_bytes
+
+from postroom.errors import BrokerError
+from postroom.extensions.results.results import IS_OWN, MAX_IDS_PER_STATEMENT, results
+from postroom.extensions.results.states import ResultState
+
+from . import result_rows as rows
+from .application import apply_settings
+from .chords import Chord
+from .result_rows import QUEUE
+
+MIN_POLL_INTERVAL: Final = 0.002
+POLL_SHARE: Final = 0.1
+"""A waiting caller sleeps for this share of the time that it has waited, but at most for Celery's ``interval``."""
+
+_REPLACE: Final = f"""
+UPDATE results SET state = %s, body = %s, at = %s, expires = %s
+WHERE queue = %s AND event = %s AND {IS_OWN} AND (state <> {ResultState.DONE:d} OR expires < %s)
+"""  # noqa: S608
+_READ: Final = f"""
+SELECT event, body FROM results
+WHERE queue = %s AND event IN ({{}}) AND {IS_OWN} AND (expires IS NULL OR expires >= %s)
+"""  # noqa: S608
+
+Meta = dict[str, Any]
+Callback = Callable[..., object] | None
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Stores the states and results of tasks, and counts the header tasks of chords. As in Celery's backend for
+    Redis, nothing overwrites a success."""
+
+    supports_autoexpire = True
+    supports_failure_expires = True
+    supports_native_join = True
+    supports_result_compression = True
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        conf = self.app.conf
+        self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
+        self.chord_retention: float | None = self.prepare_expires(conf.get("result_chord_expires"))
+        self._has_stored = False
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return "postroom://"
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, BrokerError) and not exc.permanent
+
+    # Storing
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        """Stores a state without reading the previous one first, as the base class does."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = task_id
+        seconds = self._failure_expires if state == states.FAILURE else self.expires
+        stored = ResultState.DONE if state == states.SUCCESS else ResultState.OPEN
+        self._write(self.get_key_for_task(task_id), self.encode(meta), stored, seconds)
+        return result
+
+    def set(self, key: bytes, value: str | bytes) -> None:
+        self._write(key, value, ResultState.OPEN, self.expires)
+
+    def _write(self, key: bytes, value: str | bytes, state: ResultState, seconds: float | None) -> None:
+        apply_settings()
+        event, body, expires = rows.shortened(key), ensure_bytes(value), rows.expiry(seconds)
+        self._has_stored = True
+        if not rows.insert(event, state=int(state), body=body, expires=expires):
+            now = time.time()
+            if not rows.change(_REPLACE, int(state), body, now, expires, QUEUE, event, now):
+                rows.insert(event, state=int(state), body=body, expires=expires)  # it may have been deleted since
+
+    def delete(self, key: bytes) -> None:
+        apply_settings()
+        rows.forget(rows.shortened(key))
+
+    def cleanup(self) -> None:
+        """Deletes the expired rows, at most once a minute."""
+        results(QUEUE).clean()
+
+    def process_cleanup(self) -> None:
+        """Celery calls this after each task, so no periodic task has to delete expired results."""
+        if self._has_stored:
+            self._has_stored = False
+            self.cleanup()
+
+    # Reading
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.mget([key])[0]
+
+    def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        apply_settings()
+        events = [rows.shortened(key) for key in keys]
+        found: dict[str, bytes] = {}
+        for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
+            some = events[first : first + MAX_IDS_PER_STATEMENT]
+            statement = _READ.format(", ".join(["%s"] * len(some)))
+            found.update((event, bytes(body)) for event, body in rows.select(statement, QUEUE, *some, time.time()))
+        return [found.get(event) for event in events]
+
+    # Waiting
+
+    def wait_for_pending(self, result: Any, callback: Callback = None, propagate: bool = True, **options: Any) -> Any:
+        self._ensure_not_eager()
+        _refuse_to_wait([result])
+        ((_, meta),) = self.get_many([result.id], **options)
+        result._maybe_set_cache(meta)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(self, result: Any, *args: Any, **kwargs: Any) -> Iterator[tuple[str, Any]]:
+        _refuse_to_wait([result, *result.results])
+        yield from super().iter_native(result, *args, **kwargs)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        no_ack: bool = True,
+        on_message: Callback = None,
+        on_interval: Callback = None,
+        max_iterations: int | None = None,
+        READY_STATES: frozenset[str] = states.READY_STATES,  # noqa: N803 - Celery's name
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yields the tasks' results as they become ready. ``on_message`` receives each state that is seen."""
+        began, iterations = time.monotonic(), 0
+        waiting: dict[str, bytes | None] = dict.fromkeys(task_ids)
+        while True:
+            ids = list(waiting)
+            for id, body in zip(ids, self.mget([self.get_key_for_task(id) for id in ids]), strict=True):
+                if body is None or body == waiting[id]:
+                    continue
+                waiting[id], meta = body, self.decode_result(body)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    del waiting[id]
+                    yield id, meta
+            iterations += 1
+            if not waiting or iterations == max_iterations:
+                return
+            if on_interval is not None:
+                on_interval()
+            waited = time.monotonic() - began
+            if timeout is not None and waited >= timeout:
+                raise exceptions.TimeoutError("The operation timed out.")
+            pause = min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), 0.5 if interval is None else interval)
+            time.sleep(pause if timeout is None else min(pause, timeout - waited))
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Sequence[Any], body: Any, **_: Any) -> None:
+        apply_settings()
+        Chord(self, header_result_args[0]).begin(header_result_args)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        Chord(self, group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        Chord(self, chord_id).add(result.id)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.group and request.id:
+            self._has_stored = True
+            Chord(self, request.group).count(request, state, result)
+
+
+def _refuse_to_wait(awaited: Iterable[Any]) -> None:
+    """Raises PostroomError if one of these results, or of their parents, waits for the caller's own commit."""

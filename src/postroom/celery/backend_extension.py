@@ -1,0 +1,45 @@
+"""What a worker does for the result backend."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery import Celery
+
+from postroom.brokers.base import Broker
+from postroom.brokers.finding import Finding, problem
+from postroom.extensions.results.results import results, results_beside
+from postroom.queues.signals import Drop
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.database import HOW_TO_GIVE
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import current
+from postroom.settings import CELERY_PREFIX
+
+from .chords import is_duplicate
+from .result_rows import QUEUE
+
+
+def install(app: Celery) -> None:
+    """Installs the extension that this backend needs in a worker, if the application has this backend."""
+    if "postroom" in str(app.backend_cls or app.conf.result_backend).partition("://")[0]:
+        current().extensions.install(BackendExtension(), outermost=True)
+
+
+class BackendExtension(Extension):
+    """Refuses to run tasks whose results have no table, and drops the second copy of a chord's body."""
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        if not queue.startswith(CELERY_PREFIX):
+            return handler
+        results(QUEUE)
+
+        def drop_duplicate(attempt: Attempt) -> Any:
+            if is_duplicate(attempt.payload):
+                raise Drop("this body of a chord was published twice, and the other copy has run")
+            return handler(attempt)
+
+        return drop_duplicate
+
+    def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
+        if broker is not None and results_beside(broker, QUEUE) is None:
+            yield problem("result_backend", "RabbitMQ cannot keep the results of tasks", HOW_TO_GIVE)

@@ -1,0 +1,174 @@
+"""Runs ``beat_schedule`` without ``celery beat``. Each entry has a scheduled queue, whose worker publishes its task.
+
+A team may keep ``celery beat``, and no entry must then run twice. If the project has a scheduler of its own, such as
+that of django-celery-beat, Postroom leaves all entries to it, because they can be edited there. Otherwise a worker
+drops what ``celery beat`` sends for the entries that Postroom runs.
+"""
+
+import hashlib
+import logging
+import re
+import sys
+import uuid
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final
+
+from celery import Celery, schedules
+from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+
+from postroom.brokers.base import Broker
+from postroom.brokers.finding import Finding, ok, warning
+from postroom.errors import DeclarationError
+from postroom.queues.assign import assign_queue
+from postroom.queues.discovery import celery_queue
+from postroom.queues.schedule_times import Schedule, Tick, schedule_of
+from postroom.queues.signals import Drop
+from postroom.runtime.attempt import Attempt, current_event
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import current
+from postroom.settings import CELERY_PREFIX
+
+from .message import TaskMessage, body_of, headers_of
+
+log = logging.getLogger("postroom")
+
+PREFIX: Final = "celery-beat."
+HEADER: Final = "postroom_beat_entry"
+"""The header with the entry's name, in a task that Postroom has published."""
+SENT_BY_BEAT: Final = "celery_beat_task"
+"""The header of a task that Celery's scheduler has published."""
+
+_SENT_BY_BEAT: Final = SENT_BY_BEAT.encode()
+_DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
+
+
+def install(app: Celery) -> None:
+    """Declares the queue and the worker of each entry. The application must be finalized."""
+    if app.conf.beat_schedule:
+        current().extensions.install(Beat(app), outermost=True)
+
+
+def queues() -> tuple[str, ...]:
+    """Returns the names of the entries' queues, which each consumer of Celery's tasks serves too."""
+    return tuple(name for name in current().registry.assignments if name.startswith(PREFIX))
+
+
+class Beat(Extension):
+    """Publishes the tasks of ``beat_schedule``, and reports the entries that only ``celery beat`` can run."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._entries: dict[str, Mapping[str, Any]] = {}
+        self._others: list[Mapping[str, Any]] = []
+        self._findings: list[Finding] = []
+        self._accept = prepare_accept_content(app.conf.accept_content)
+        if reason := _own_scheduler(app):
+            what = f"Postroom leaves all of its entries to `celery beat`, because {reason}"
+            self._findings.append(warning("beat_schedule", what, "keep beat running, or remove that setting"))
+            return
+        for name, entry in app.conf.beat_schedule.items():
+            try:
+                self._declare(name, entry, _schedule(app, entry))
+            except DeclarationError as error:
+                what = f"Postroom does not run its entry {name!r}, because {error}"
+                self._findings.append(warning("beat_schedule", what, "change the entry, or keep beat running"))
+                self._others.append(entry)
+
+    def _declare(self, name: str, fields: Mapping[str, Any], schedule: Schedule) -> None:
+        def publish_task(_: Tick) -> None:
+            entry = ScheduleEntry(**{**fields, "name": name, "app": self._app})
+            headers = {**(entry.options.get("headers") or {}), HEADER: name}
+            task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, current_event().id))  # the same after a redelivery
+            entry.options = {"task_id": task_id, **entry.options, "headers": headers}
+            Scheduler(self._app, lazy=True).apply_async(entry, advance=False)
+
+        assign_queue(_queue(name), every=schedule)(publish_task)
+        self._entries[name] = fields
+
+    def check(self, queue: str) -> None:
+        if queue == celery_queue(self._app.conf.task_default_queue):
+            for finding in self._findings:
+                log.warning("%s: %s: %s", finding.about, finding.what, finding.mend)
+
+    def diagnose(self, broker: Broker | None) -> list[Finding]:
+        """Reports nothing to Django's checks, because a project may well keep ``celery beat``."""
+        if broker is None:
+            return []
+        return self._findings or [ok("beat_schedule", "the consumers run it, so `celery beat` is not needed")]
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        if not self._entries or not queue.startswith(CELERY_PREFIX):
+            return handler
+
+        def drop_duplicate(attempt: Attempt) -> Any:
+            message = attempt.payload
+            if _SENT_BY_BEAT in bytes(message.headers) and (name := self._entry_of(message)) is not None:
+                raise Drop(f"`celery beat` has sent it, but Postroom runs the entry {name!r} of beat_schedule itself")
+            return handler(attempt)
+
+        return drop_duplicate
+
+    def _entry_of(self, message: TaskMessage) -> str | None:
+        """Returns the name of the entry for which ``celery beat`` has sent this task, if Postroom runs it too."""
+        headers = headers_of(message)
+        if not headers.get(SENT_BY_BEAT) or HEADER in headers or headers["retries"]:
+            return None
+        call = message.task, *body_of(message, self._accept)[:2]
+        if any(_is_call_of(entry, *call) for entry in self._others):
+            return None
+        return next((name for name, entry in self._entries.items() if _is_call_of(entry, *call)), None)
+
+
+def _own_scheduler(app: Celery) -> str | None:
+    """Says why the project seems to have a scheduler of its own. Often only the flag -S of beat names it."""
+    scheduler = app.conf.beat_scheduler
+    if str(scheduler).replace(":", ".") != _DEFAULT_SCHEDULER:
+        return f"beat_scheduler is {scheduler!r}"
+    if "django_celery_beat.models" in sys.modules:
+        return "django_celery_beat is in INSTALLED_APPS"
+    return None
+
+
+def _schedule(app: Celery, entry: Mapping[str, Any]) -> Schedule:
+    """Converts an entry's schedule. Raises DeclarationError."""
+    when = schedules.maybe_schedule(entry.get("schedule"), app=app)
+    if type(when) is schedules.schedule:
+        return schedule_of(when.run_every, "latest")
+    if type(when) is not schedules.crontab:
+        raise DeclarationError(f"{when!r} is neither a crontab nor an interval")
+    if when.nowfun is not None:
+        raise DeclarationError("its crontab has a nowfun")
+    fields = [_field(when.minute, 60), _field(when.hour, 24), _field(when.day_of_month, 31)]
+    fields += [_field(when.month_of_year, 12), _field(when.day_of_week, 7)]
+    weekdays: tuple[int, ...] = ()
+    if fields[2] != "*" and fields[4] != "*":  # Celery requires both days to match, and cron only one of them
+        fields[4], weekdays = "*", tuple(sorted(when.day_of_week))
+    return schedule_of(Schedule(cron=" ".join(fields), timezone=str(app.timezone), weekdays=weekdays), "latest")
+
+
+def _field(values: Collection[int], possible: int) -> str:
+    return "*" if len(values) == possible else ",".join(map(str, sorted(values)))
+
+
+def _queue(name: str) -> str:
+    """Returns the name of an entry's queue. If the entry's name has to be changed, a hash keeps it unique."""
+    plain = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII).strip("-")[:60]
+    if plain != name or name in ("dead", "stream"):
+        plain += "-" + hashlib.sha256(name.encode()).hexdigest()[:6]
+    return PREFIX + plain
+
+
+def _is_call_of(entry: Mapping[str, Any], task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Compares the task and its arguments, unless beat computes them."""
+    if entry.get("task") != task:
+        return False
+    planned: list[Any] = [list(entry.get("args") or ()), entry.get("kwargs") or {}]
+    sent = [list(args), kwargs]
+    if planned == sent or any(isinstance(each, BeatLazyFunc) for each in (*planned[0], *planned[1].values())):
+        return True
+    try:
+        return bool(json.loads(json.dumps(planned)) == sent)
+    except TypeError:
+        return False
