@@ -88,7 +88,7 @@ def as_text(url: object) -> str:
     if hasattr(url, "render_as_string"):
         text = str(url.render_as_string(hide_password=False))
         if text.startswith("sqlite"):
-            raise SettingsError(_OWN_FILE)
+            raise SettingsError(OWN_FILE)
         return text
     if hasattr(url, "unicode_string"):
         return str(url.unicode_string())
@@ -97,7 +97,7 @@ def as_text(url: object) -> str:
     return url
 
 
-_OWN_FILE = (
+OWN_FILE = (
     "the broker URL is that of the application's SQLite database, which cannot hold the queues, because its "
     "transactions would lock them: give the broker a file of its own, such as sqlite:///postroom.db"
 )
@@ -108,7 +108,7 @@ def _without_driver(url: str) -> str:
     scheme, _, rest = url.partition("://")
     database, plus, _ = scheme.partition("+")
     if plus and database == "sqlite":
-        raise SettingsError(_OWN_FILE)
+        raise SettingsError(OWN_FILE)
     if not plus or ":" in scheme or database not in ("postgresql", "postgres"):
         return url
     if rest.rpartition("@")[0].endswith(":***"):

@@ -68,3 +68,14 @@ def test_mistakes(local: Project) -> None:
     nameless = local.command("process_queue", "--all")
     assert nameless.status == 2
     assert nameless.err == "postroom: which application? Name its module with --app MODULE or POSTROOM_APP\n"
+
+
+def test_the_consumer_does_not_take_the_file_of_the_bound_database(local: Project) -> None:
+    file = local.folder / "empty.db"
+    (local.folder / "shop" / "__init__.py").write_text(
+        "import sqlalchemy, postroom.sqlalchemy\n"
+        f"postroom.sqlalchemy.bind(sqlalchemy.create_engine('sqlite:///{file}'))\n"
+    )
+    refused = local.command("process_queue", "--all", "--broker", f"sqlite:///{file}")
+    assert (refused.status, file.exists()) == (1, False)
+    assert "give the broker a file of its own" in refused.err

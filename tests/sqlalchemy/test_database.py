@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from sqlalchemy import select
+from sqlalchemy import create_engine, select
 from sqlalchemy.orm import Session
 
 from postroom import configure
@@ -44,6 +44,16 @@ def test_what_cannot_be_bound(shop: Shop) -> None:
     configure(broker="database")
     with pytest.raises(SettingsError, match="must be PostgreSQL, and the bound database is sqlite"):
         shop.publish(1, outbox=False)
+
+
+@on_sqlite
+def test_the_broker_does_not_take_the_file_of_the_bound_database(shop: Shop, tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/empty.db"
+    bind(create_engine(url))
+    configure(broker=url)
+    with pytest.raises(SettingsError, match="give the broker a file of its own"):
+        shop.publish(1, outbox=False)
+    assert not (tmp_path / "empty.db").exists()
 
 
 def test_with_another_broker_the_outbox_is_created_and_relayed(shop: Shop) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -12,7 +12,7 @@ from sqlalchemy import util
 from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
-from postroom.brokers.base import ResultsTable
+from postroom.brokers.base import Broker, ResultsTable
 from postroom.errors import DeclarationError, PostroomError, SettingsError
 from postroom.live.send import EVENTS
 from postroom.outbox.database import Database
@@ -23,6 +23,8 @@ from postroom.relay.sources import Source
 from postroom.runtime.database import Bridge, Inbox
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
+from postroom.settings import Settings
+from postroom.url import OWN_FILE
 from postroom.wire.message import Message
 
 from . import held, scopes, sessions
@@ -62,11 +64,30 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
 
 
 class _Sessions(Extension):
+    """Gives each worker a scope, lets no connection cross a fork, and keeps the broker out of the bound file."""
+
+    def on_connect(self, settings: Settings, broker: Broker) -> None:
+        if _broker_is_bound_file():
+            raise SettingsError(OWN_FILE)
+
+    def check(self, queue: str) -> None:
+        if _broker_is_bound_file():  # the consumer connects without importing the application
+            raise DeclarationError(OWN_FILE)
+
     def before_fork(self) -> None:
         _dispose(close=True)
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         return scopes.around_worker(handler)
+
+
+def _broker_is_bound_file() -> bool:
+    """Returns whether the broker is the bound SQLite file. It would take over one that is still empty, and a
+    migration would then drop its tables."""
+    with suppress(SettingsError):  # the application has no engine yet
+        if isinstance(database := current().database, SQLAlchemyDatabase) and (file := database.binding.file):
+            return current().configuration.settings().broker == f"sqlite:///{file}"
+    return False
 
 
 def _dispose(close: bool) -> None:

@@ -79,11 +79,6 @@ _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
 
 
-def joined_session(binding: Binding) -> Session | None:
-    """Returns the session that a publish here would join. Of an ``AsyncSession`` it returns the ``sync_session``."""
-    return next((use.session() for use in candidates(binding)), None)
-
-
 @contextmanager
 def joining(session: Any) -> Iterator[None]:
     """Makes publishes in this context, and in its threads and child tasks, join a ``Session`` or an ``AsyncSession``,
