@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from postroom import Queue
+from postroom import Queue, queue_json_publish
 from postroom.live.page import position
 from postroom.mount import mount_dashboard, mount_live
 
@@ -71,3 +71,9 @@ def with_flask() -> Any:
         flask.g.user = USERS.get(flask.request.cookies.get("who", ""))
 
     return mounted(app, lambda: flask.g.user or flask.redirect("/login"))
+
+
+def with_flask_that_publishes() -> Any:
+    app = with_flask()
+    app.get("/publish", endpoint="publish")(lambda: queue_json_publish(NOTES, {}))
+    return app

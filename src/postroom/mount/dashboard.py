@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
-from postroom.runtime.runtime import settings
-from postroom.threads import in_background, patched_by_gevent
+from postroom.threads import in_background
 
 from .route import MAX_BODY, Request, Response, plain
 from .users import flag, logged_in, name_of
@@ -61,9 +60,6 @@ class Dashboard:
             return plain(413, f"A form may have {MAX_BODY:,} bytes.")
         if request.method == "POST" and (why := _forged(request)):
             return plain(403, f"Nothing was changed, because {why}.")
-        if patched_by_gevent() and settings().broker.startswith("amqp"):
-            # Reading RabbitMQ runs an event loop. All greenlets would see it, and refuse to publish meanwhile.
-            return plain(503, "The dashboard cannot read RabbitMQ under gevent: run postroom dashboard.")
         return self._page(request)
 
     def _page(self, request: Request) -> Response:

@@ -5,10 +5,10 @@ The consumers append all this to streams in the broker: see ``consumer/metrics.p
 
 import asyncio
 import logging
-import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
@@ -26,6 +26,7 @@ from postroom.consumer.metrics_records import (
     outcomes_of,
 )
 from postroom.errors import BrokerError
+from postroom.threads import Lock, new_lock, start
 
 log = logging.getLogger("postroom")
 
@@ -62,13 +63,16 @@ class History:
     ``with_events``: reads the finished events too. Without them it needs less time and memory."""
 
     def __init__(self, broker: Broker, with_events: bool = True) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._numbers = _Followed(broker, _Numbers, self._lock)
         self._events = _Followed(broker, _Events, self._lock)
         self._followed: list[_Followed[Any]] = [self._numbers, self._events] if with_events else [self._numbers]
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._read, name="postroom-history", daemon=True)
-        self._thread.start()
+        # The thread is native, because under gevent all greenlets would see its event loop.
+        self._running = new_lock()
+        has_loop = new_lock()
+        has_loop.acquire()
+        start(lambda: self._read(has_loop), "postroom-history")
+        has_loop.acquire()
 
     @property
     def problem(self) -> str:
@@ -86,7 +90,8 @@ class History:
 
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
+        with self._running:
+            pass
 
     def today(self) -> dict[str, Counts]:
         """The numbers of each queue since midnight UTC. Until the next midnight they only grow, and they are the same
@@ -129,8 +134,12 @@ class History:
             attempts = [event for queue in self._events.summary.latest.values() for event in queue]
         return sorted((each for each in attempts if each.id.startswith(id)), key=lambda event: -event.started)
 
-    def _read(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop):  # at the end it cancels the tasks
+    def _read(self, has_loop: Lock) -> None:
+        with self._running, closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
+            try:
+                self._loop = runner.get_loop()  # under gevent it belongs to the thread that creates it
+            finally:
+                has_loop.release()
             self._reading = [self._loop.create_task(each.run()) for each in self._followed]
             self._loop.run_forever()
 
@@ -209,7 +218,7 @@ T = TypeVar("T", _Numbers, _Events)
 class _Followed(Generic[T]):
     """Reads a stream's last day, then follows it. ``summary`` aggregates the records; it is empty until caught up."""
 
-    def __init__(self, broker: Broker, new: type[T], lock: threading.Lock) -> None:
+    def __init__(self, broker: Broker, new: type[T], lock: Lock) -> None:
         self.summary: T = new()
         self.complete = False
         self.problem = ""

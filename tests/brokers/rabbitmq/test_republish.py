@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from postroom.brokers.rabbitmq import delays, topology
+from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
@@ -12,6 +12,7 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
+from tests.brokers.rabbitmq.test_topology import declare
 
 pytestmark = pytest.mark.rabbitmq
 
@@ -51,6 +52,19 @@ def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node)
     assert ids(consumer.next(queue, 1)) == ids(sent[1:])
     broker.purge_dead(queue)
     eventually(lambda: sent[0].id in ids(letters(broker, queue)), "it is a dead letter")
+    rabbit_node.clear_policy(topology.dead(queue))
+
+
+def test_a_classic_queue_keeps_an_event_whose_dead_letter_is_refused(broker, consumer, rabbit_node, monkeypatch):
+    monkeypatch.setattr(republish, "GIVE_BACK_DELAY", 0.1)
+    declare(rabbit_node, queue := new_queue())
+    broker.publish(queue, sent := messages(1), 0, 30)
+    rabbit_node.set_policy(topology.dead(queue), "overflow", "reject-publish", **{"max-length": 1})
+    fill(lambda: broker.add_dead(queue, messages(1)))
+    (first,) = consumer.take(queue, 1)
+    assert not consumer.bury(first, {h.REASON: "it failed"})
+    (again,) = consumer.next(queue, 1)
+    assert (again.message.id, again.returns) == (sent[0].id, 1)
     rabbit_node.clear_policy(topology.dead(queue))
 
 

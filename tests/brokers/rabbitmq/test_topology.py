@@ -58,7 +58,8 @@ def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.Complet
 @pytest.mark.parametrize(
     ("suffix", "arguments", "difference"),
     [
-        ("", None, "its x-"),  # of several differences RabbitMQ names the one it looks at first
+        ("", {"x-message-ttl": 5}, "its x-"),  # of several differences RabbitMQ names the one it looks at first
+        ("", {"x-queue-type": "quorum"}, "its x-"),
         (".dead", {"x-queue-type": "classic"}, "its x-queue-type is 'classic', not 'quorum'"),
         (".dead", {**QUORUM, "x-delivery-limit": 3}, "its x-delivery-limit is '3', not '1000000'"),
     ],
@@ -86,7 +87,7 @@ def test_a_queue_that_is_declared_otherwise_is_refused_by_its_difference(
 
 
 def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: RabbitNode, tmp_path: Path) -> None:
-    declare(rabbit_node, "tasks")
+    declare(rabbit_node, "tasks", {"x-message-ttl": 5})
     consumer = stage.consumer("--queue", "tasks")
     stage.until(lambda: "the queue 'tasks' exists in RabbitMQ with other properties" in stage.log(consumer))
     told = postroom(rabbit_node, tmp_path, "doctor", "--app", "tests.apps.shapes")
@@ -126,13 +127,13 @@ def test_relaxed_redeclaration_hides_nothing_from_us(tmp_path: Path) -> None:
         broker = RabbitMQBroker(node.url, None)
         broker.declare("ours")
         declare(node, "ours.dead", {"x-queue-type": "classic"})  # passes, so the setting is in force
-        for arguments in (None, {"x-queue-type": "classic"}, {**QUORUM, "x-delivery-limit": 3}):
+        for arguments in ({"x-queue-type": "quorum"}, {**QUORUM, "x-delivery-limit": 3}):
             declare(node, "theirs", arguments)
             with pytest.raises(NotPublished, match="the queue 'theirs' exists in RabbitMQ with other"):
                 broker.publish("theirs", [message()], 0, 30)
             with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
                 connection.channel().queue_delete("theirs")
-        declare(node, "theirs")
+        declare(node, "theirs", {"x-queue-type": "quorum"})
         assert "with other properties" in postroom(node, tmp_path, "queues", "theirs").stdout
         broker.close()
 

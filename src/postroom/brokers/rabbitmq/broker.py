@@ -210,8 +210,10 @@ class RabbitMQBroker(Broker):
         from . import diagnose
 
         yield from diagnose.hosts(self._address)
-        yield from diagnose.declarations(self._management)
         names = sorted({*declared, *self.queues()})
+        classic = diagnose.classic_queues(names, self._request)
+        yield from diagnose.declarations(self._management, classic)
+        yield from map(diagnose.weaker_promises, classic)
         yield from diagnose.leaders(names, self._request)
         return True
 

@@ -135,7 +135,7 @@ async def visit(
 async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: Copy | None) -> Sequence[SweepAction]:
     events = [
         (key.decode(errors="surrogateescape"), messages.decode(properties, body)[0])
-        for _, properties, body, key in page
+        for _, properties, body, key, _ in page
     ]
     actions = await judge(events)
     if not browser.channel.open:
@@ -210,7 +210,7 @@ async def _first(connection: Connection, queue: str, limit: int) -> list[Message
     browser = await Browser.on(connection, queue, wanted)
     taken: list[tuple[int, Message]] = []
     while len(taken) < wanted and (page := await browser.page(wanted)):
-        taken += [(tag, messages.decode(properties, body)[0]) for tag, properties, body, _ in page]
+        taken += [(tag, messages.decode(properties, body)[0]) for tag, properties, body, _, _ in page]
     marked = [(tag, message) for tag, message in taken if h.marked(message.headers)]
     if marked:
         # A redelivery would count against a suspect, so a copy replaces it. If that fails, it is requeued.

@@ -128,14 +128,18 @@ async def probably_exists(declaration: Declaration, connection: Connection) -> b
 
 
 class DeclarationConflict(BrokerError):
-    """The exchange or queue already exists with different properties."""
+    """The exchange or queue ``name`` already exists with different properties. ``difference`` is the first argument
+    that differs and its current value, if RabbitMQ has named them."""
 
     def __init__(self, declaration: Declaration, refusal: ChannelClosed) -> None:
         difference = _DIFFERENCE.search(str(refusal))
         why = str(refusal)
+        self.name = declaration.name
+        self.difference: tuple[str, str] | None = None
         if difference is not None:
             name, wanted, current = difference[1], _bare(difference[2]), _bare(difference[3])
             why = f"its {name} is {current}, not {wanted}"
+            self.difference = name, current
         if declaration.kind == "exchange":
             remedy = "use another virtual host, or delete it while nothing publishes"
         else:

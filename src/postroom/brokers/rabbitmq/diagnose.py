@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,7 @@ from . import address, control, delays, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
-from .declaring import HOW_TO_REPLACE, Declaration
+from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict
 from .subscription import DEFAULT_TIMEOUT, parse_version
 
 if TYPE_CHECKING:
@@ -59,7 +60,32 @@ async def _version(connection: Connection) -> str:
     return connection.version
 
 
-def declarations(api: "Management | None") -> Iterator[Finding]:
+def classic_queues(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]) -> list[str]:
+    """Returns those of the queues that exist as classic queues."""
+    found = []
+
+    async def look(connection: Connection) -> None:
+        for queue in queues:
+            with suppress(DeclarationConflict):
+                if await connection.counts(queue) is not None and await topology.check_queue(connection, queue):
+                    found.append(queue)
+
+    with suppress(BrokerError):  # the doctor's next questions will say why
+        run(look)
+    return found
+
+
+def weaker_promises(queue: str) -> Finding:
+    return warning(
+        f"queue {queue}",
+        "it is a classic queue: its waiting events are on one node only and may be lost in a power cut, and events"
+        " that a consumer returns, as at a restart, move to the end of the queue",
+        "when only Postroom uses it and it is empty, stop its publishers and workers, run rabbitmqctl delete_queue"
+        f" -p VHOST --if-empty {queue}, and start them again: Postroom makes it a quorum queue",
+    )
+
+
+def declarations(api: "Management | None", classic: Sequence[str]) -> Iterator[Finding]:
     """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
@@ -79,7 +105,7 @@ def declarations(api: "Management | None") -> Iterator[Finding]:
     yield ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
-            if declaration.name in declared:
+            if declaration.name in declared and declaration.name not in classic:
                 wanted = api.names.declaration(declaration.options["arguments"])
                 yield from _differences(declaration, wanted, declared[declaration.name].get("arguments") or {})
         targets = [queue, *topology.shards(queue)]

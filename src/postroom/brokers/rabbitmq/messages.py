@@ -13,6 +13,7 @@ from .amqp import tables
 
 PUBLISHED: Final = "postroom-published"  # the property `timestamp` has whole seconds only
 RETURNS: Final = "x-delivery-count"
+RETURNED: Final = "postroom-returned"  # this is the copy of a redelivered event: see ``classic``
 
 # In bytes. Properties must fit into one frame, which has 131,072 bytes unless frame_max is lower.
 MAX_PROPERTIES: Final = 120_000
@@ -109,12 +110,13 @@ def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
     except (ValueError, IndexError, struct.error):
         event_id, headers, seconds = "", {}, None
     returns = headers.get(RETURNS, 0)
+    returns = (returns if isinstance(returns, int) else 0) + (headers.pop(RETURNED, None) is True)
     published = headers.pop(PUBLISHED, None)
     if not isinstance(published, float) or not abs(published) < 2**53:
         published = time.time() if seconds is None else float(seconds)
     kept = {name: value for name, value in headers.items() if not name.startswith(_BROKER_HEADERS)}
     message = Message(id=event_id or new_id(), body=body, headers=kept, published=published)
-    return message, returns if isinstance(returns, int) else 0, bool(event_id)
+    return message, returns, bool(event_id)
 
 
 def decode_reply(properties: bytes, body: bytes) -> tuple[str, Reply]:

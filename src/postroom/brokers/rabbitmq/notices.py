@@ -80,7 +80,7 @@ async def ask(connection: Connection, question: Question, seconds: float, take: 
                     "RabbitMQ is low on memory or disk and has stopped all publishers, the consumers' answers too: "
                     "rabbitmq-diagnostics alarms"
                 )
-            for _, _, body, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
+            for _, _, body, _, _ in await answers.page(timeout=BLOCKED_CHECK_INTERVAL):
                 answered += 1
                 with suppress(msgspec.MsgspecError):  # another version's answer, which means nothing to us
                     if take(str(answered), _answer.decode(body)):  # each consumer answers once
@@ -116,7 +116,7 @@ async def listen(connection: Connection, on_notice: Callable[[Notice, str], None
     await channel.call("queue_bind", queue=mine.queue, exchange=topology.CONTROL)
 
     def on_messages(delivered: list[Delivered]) -> None:
-        for _, properties, body, _ in delivered:
+        for _, properties, body, _, _ in delivered:
             on_notice(_notice_of(body), h.text(messages.decode(properties, body)[0].headers, h.REPLY_TO))
 
     channel.on_messages = on_messages

@@ -19,6 +19,7 @@ from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
 from .sender import BLOCKED
 
+GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot be rejected returns to its classic queue
 MAX_NACKS: Final = 3  # nacks in a row after which a queue counts as full; a leader change causes some too
 
 
@@ -74,12 +75,19 @@ class Republisher:
         return False
 
     def reject(self, delivery: Delivery, why: Exception) -> bool:
-        """Rejects the delivery, so that RabbitMQ dead-letters it. Returns False if it is no longer valid."""
-        if not delivery.tag.subscription.holds(delivery.tag):
+        """Rejects the delivery, so that RabbitMQ dead-letters it. Returns False if it is no longer valid, or if it is
+        requeued instead, because a classic queue would delete it."""
+        subscription = delivery.tag.subscription
+        if not subscription.holds(delivery.tag):
+            return False
+        if subscription.is_classic:
+            text = "%s %s returns to its queue in %g s: no copy of it can be published: %s"
+            log.error(text, delivery.queue, delivery.message.id, GIVE_BACK_DELAY, why)
+            asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery.tag])
             return False
         text = "%s %s is now a dead letter, as it is: no copy of it can be published: %s"
         log.error(text, delivery.queue, delivery.message.id, why)
-        delivery.tag.subscription.reject(delivery.tag)
+        subscription.reject(delivery.tag)
         return True
 
     async def _republish(self, delivery: Delivery, headers: Headers, exchange: str, key: str) -> None:

@@ -15,7 +15,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
-from . import notices, topology, unroutable
+from . import messages, notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
@@ -42,6 +42,7 @@ class RabbitMQSession(Session):
         self._republisher = Republisher(lambda: connect(f"{name} retries"), self._warn_once)
         # After a bug in one of these tasks the session may stop receiving, so the consumer ends the process.
         self._background = BackgroundTasks(loop)
+        self._copying = BackgroundTasks(loop)  # see ``count_return``
         self._connection: Connection | None = None
         self._extra: list[Connection] = []  # for queues that exceed the first connection's channels
         self._connecting = asyncio.Lock()
@@ -141,6 +142,9 @@ class RabbitMQSession(Session):
     async def close(self) -> None:
         self._closing = True
         self._background.cancel()
+        if self._copying.running:  # an event would run twice if its copy were published and it were requeued too
+            await asyncio.wait(self._copying.running, timeout=2)
+        self._copying.cancel()
         if self._connection is not None and self._connection.alive:
             closing = [self._loop.create_task(each.close()) for each in self._subscriptions.values()]
             if closing:
@@ -204,6 +208,19 @@ class RabbitMQSession(Session):
             await self._replace(delivery, headers, topology.target(delivery.queue, headers), 0.0)
         except (Refused, ValueError) as error:
             self._republisher.reject(delivery, error)
+
+    def count_return(self, delivery: Delivery) -> None:
+        """Replaces an event that a classic queue has redelivered by a copy that records this: see ``classic``."""
+        if not self._closing:
+            self._copying.start(self._count_return(delivery))
+
+    async def _count_return(self, delivery: Delivery) -> None:
+        headers = {**delivery.message.headers, messages.RETURNED: True}
+        try:
+            await self._replace(delivery, headers, delivery.tag.subscription.queue, 0.0)
+        except (Refused, ValueError):  # it runs uncounted, which is better than not at all
+            if delivery.tag.subscription.holds(delivery.tag):
+                self.arrived([delivery])
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         for subscription, tags in _by_subscription(deliveries).items():

@@ -112,7 +112,7 @@ class Shard(Subscription):
         if channel is not self._channel:
             return
         self.received = True
-        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key in taken):
+        if not self._active and not all(key.endswith(self._urgent_keys) for *_, key, _ in taken):
             self._active = True
             self._taken_over = channel.connection.loop.time() + TAKEOVER_DELAY
         super()._on_messages(channel, taken)

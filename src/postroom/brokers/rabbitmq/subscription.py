@@ -12,7 +12,7 @@ from postroom.brokers.base import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 
-from . import messages, topology
+from . import classic, messages, topology
 from .amqp import frames
 from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
 from .amqp.frames import Delivered
@@ -58,6 +58,7 @@ class Owner(Protocol):
     def arrived(self, deliveries: list[Delivery]) -> None: ...
     def give_back(self, deliveries: Sequence[Delivery]) -> None: ...
     def move_into_shard(self, delivery: Delivery) -> None: ...
+    def count_return(self, delivery: Delivery) -> None: ...
     def realign(self, subscription: "Subscription") -> None: ...
     def taken_back(self, subscription: "Subscription", channel: Channel, why: str) -> None: ...
     async def count(self, connection: Connection, queue: str) -> tuple[int, int]: ...
@@ -73,6 +74,7 @@ class Subscription:
         self.beyond = 0  # see ``Session.subscribe``
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
+        self.is_classic = False
         self.asking = asyncio.Lock()  # keeps the checks for a pause in order
         self.unresponsive = ""  # a queue that has ended the connection, and is first probed on another one
         self._session = session
@@ -169,7 +171,7 @@ class Subscription:
         self._channel = channel
 
     async def _declare(self, connection: Connection) -> None:
-        await topology.declare_queue(connection, self.queue)
+        self.is_classic = await topology.declare_queue(connection, self.queue)
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
@@ -294,13 +296,20 @@ class Subscription:
     def _on_messages(self, channel: Channel, taken: list[Delivered]) -> None:
         if channel is not self._channel:
             return
-        deliveries = []
-        for tag, properties, body, _ in taken:
-            message, returns, named = messages.decode(properties, body)
-            deliveries.append(Delivery(self.events_of, message, returns, Tag(self, channel, tag), named))
         self._acks.delivered([each[0] for each in taken])
+        deliveries = []
+        for tag, properties, body, _, redelivered in taken:
+            message, returns, named = messages.decode(properties, body)
+            delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named)
+            if redelivered and (self.is_classic or classic.is_uncounted(properties)):
+                delivery.returns += 1
+                if not returns and not h.marked(message.headers) and self.wanted is not None and self.paused is False:
+                    self._session.count_return(delivery)
+                    continue
+            deliveries.append(delivery)
         self._room_changed()
-        self._pass_on(deliveries)
+        if deliveries:
+            self._pass_on(deliveries)
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.wanted is None or self.paused is not False:

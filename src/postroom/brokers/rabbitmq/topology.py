@@ -17,9 +17,9 @@ from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Header
 
-from . import delays
+from . import classic, delays
 from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted
-from .declaring import QUORUM, Declaration, declare_all, exchange, probably_exists
+from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
 from .declaring import queue as declared
 
 EXCHANGE: Final = "postroom"
@@ -137,11 +137,12 @@ async def declare_stream(connection: Connection, stream: str) -> None:
         await asyncio.sleep(0.1)
 
 
-async def declare_queue(connection: Connection, queue: str) -> None:
-    """Declares a stream, or a queue with its dead-letter queue. The exchanges must exist. Raises BrokerError."""
+async def declare_queue(connection: Connection, queue: str) -> bool:
+    """Declares a stream, or a queue with its dead-letter queue. Returns whether the queue is known to exist as a
+    classic queue, which is only bound. The exchanges must exist. Raises BrokerError."""
     if is_stream(queue):
         await declare_stream(connection, queue)
-        return
+        return False
     if not queue or len(queue.encode()) > MAX_NAME_SIZE or queue.startswith("amq."):
         raise BrokerError(
             f"{queue!r} cannot be a queue's name on RabbitMQ: 1 to {MAX_NAME_SIZE} bytes, not starting with amq."
@@ -149,7 +150,27 @@ async def declare_queue(connection: Connection, queue: str) -> None:
     # The order matters: a process that finds the last queue publishes at once, perhaps before the flush. By then
     # RabbitMQ must have written the first queue to disk.
     key = delays.due_binding(queue)
-    await _make_known(connection, key, [main_queue(queue, (delays.KNOWN, key)), dead_queue(queue)])
+    main = main_queue(queue, (delays.KNOWN, key))
+    try:
+        await _make_known(connection, key, [main, dead_queue(queue)])
+    except DeclarationConflict as conflict:
+        if conflict.name != queue or not await classic.is_classic(connection, queue):
+            raise
+        await _make_known(connection, key, [structs.replace(main, options={"passive": True}), dead_queue(queue)])
+        return True
+    return False
+
+
+async def check_queue(connection: Connection, queue: str) -> bool:
+    """Verifies the arguments of a main queue that exists, and returns whether it is known to be a classic queue.
+    Raises DeclarationConflict if it is neither that nor Postroom's own, and BrokerError."""
+    try:
+        await main_queue(queue).check(connection)
+    except DeclarationConflict:
+        if not await classic.is_classic(connection, queue):
+            raise
+        return True
+    return False
 
 
 async def declare_shards(connection: Connection, queue: str) -> bool:

@@ -52,7 +52,7 @@ class Wire:
 
     def _on_messages(self, channel: int, delivered: list[Delivered]) -> None:
         of_channel = self.arrived.setdefault(channel, [])
-        of_channel += [("message", tag, _properties(its), body, key) for tag, its, body, key in delivered]
+        of_channel += [("message", tag, _properties(its), *rest) for tag, its, *rest in delivered]
 
     def _on_confirm(self, channel: int, tag: int, multiple: bool, positive: bool) -> None:
         self.arrived.setdefault(channel, []).append(("confirm", tag, multiple, positive))
@@ -93,8 +93,8 @@ def read_by_pika(stream: bytes) -> dict[int, list[Any]]:
             if isinstance(method.method, spec.Basic.Return):
                 of_channel.append((method.method.NAME, method.method.encode(), header.properties))
             else:
-                key = method.method.routing_key.encode()
-                of_channel.append(("message", method.method.delivery_tag, header.properties, body, key))
+                key, again = method.method.routing_key.encode(), method.method.redelivered
+                of_channel.append(("message", method.method.delivery_tag, header.properties, body, key, again))
     return {channel: of_channel for channel, of_channel in arrived.items() if of_channel}
 
 
@@ -298,7 +298,7 @@ def test_a_channel_that_is_closed_begins_anew_under_its_number() -> None:
     wire = Wire()
     wire.feed(b"".join(a_message(1)[:2]), [])
     wire.feed(b"".join(a_message(1)), [])
-    assert wire.arrived[1] == [("message", 7, _properties(b"\0\0"), b"{}", b"queue")]
+    assert wire.arrived[1] == [("message", 7, _properties(b"\0\0"), b"{}", b"queue", False)]
 
 
 # On a broker

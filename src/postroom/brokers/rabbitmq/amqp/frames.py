@@ -20,8 +20,9 @@ from postroom.threads import new_lock
 
 from .tables import short_text
 
-Delivered = tuple[int, bytes, bytes, bytes]
-"""A delivered message: its delivery tag, its encoded properties, its body, its routing key."""
+Delivered = tuple[int, bytes, bytes, bytes, int]
+"""A delivered message: its delivery tag, its encoded properties, its body, its routing key, and 1 if it is
+redelivered."""
 
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
 END: Final = 0xCE
@@ -195,6 +196,7 @@ class Content(Struct, eq=False):
 
     tag: int
     key: bytes
+    redelivered: int
     returned: Any = None
     pieces: list[bytes] = []
     properties: bytes | None = None  # until its header is here
@@ -284,7 +286,8 @@ class Decoder:
             (tag,) = _TAG.unpack_from(data, arguments)
             exchange = arguments + 9
             key = data[exchange + data[exchange] + 2 : header - 1]
-            messages[channel].append((tag, data[header + 19 : body - 1], data[body + 7 : end - 1], key))
+            properties = data[header + 19 : body - 1]
+            messages[channel].append((tag, properties, data[body + 7 : end - 1], key, data[exchange - 1] & 1))
             start = end
         return start
 
@@ -319,7 +322,8 @@ class Decoder:
                 self._malformed("a basic.deliver is cut short")
             (tag,) = _TAG.unpack_from(taken, _DELIVER.size + name)
             exchange = _DELIVER.size + name + 9
-            self._contents[channel] = Content(tag, taken[exchange + taken[exchange] + 2 : -1])
+            key = taken[exchange + taken[exchange] + 2 : -1]
+            self._contents[channel] = Content(tag, key, taken[exchange - 1] & 1)
             return
         self._dispatch()  # first: the method may close the channel of these messages
         try:
@@ -328,7 +332,7 @@ class Decoder:
             raise Malformed(f"a method cannot be read ({error!r})") from error
         decoded = value.method  # type: ignore[union-attr]
         if method == RETURN:
-            self._contents[channel] = Content(0, b"", decoded)
+            self._contents[channel] = Content(0, b"", 0, decoded)
         else:
             self._on_method(channel, decoded, b"")
 
@@ -356,7 +360,7 @@ class Decoder:
         del self._contents[channel]
         if content.returned is None:
             body = b"".join(content.pieces)
-            self._messages[channel].append((content.tag, content.properties, body, content.key))
+            self._messages[channel].append((content.tag, content.properties, body, content.key, content.redelivered))
         else:
             self._on_method(channel, content.returned, content.properties)
 

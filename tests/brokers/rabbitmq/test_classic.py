@@ -1,0 +1,109 @@
+"""Classic queues that another program has declared, and goes on declaring."""
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pika
+import pytest
+
+from postroom.wire.message import Message, new_id
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+pytestmark = pytest.mark.rabbitmq
+
+
+@pytest.fixture
+def stage(tmp_path: Path, rabbit_vhost: str) -> Iterator[Stage]:
+    its = Stage(tmp_path, rabbit_vhost)
+    yield its
+    its.end()
+    with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
+        for name in ("plain", "plain.dead"):
+            connection.channel().queue_delete(name)
+
+
+def publish_the_old_way(stage: Stage, *payloads: Any, arguments: dict[str, str] | None = None) -> None:
+    with pika.BlockingConnection(pika.URLParameters(stage.url)) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare("plain", durable=True, arguments=arguments)
+        for payload in payloads:
+            channel.basic_publish("", "plain", json.dumps(payload), pika.BasicProperties(delivery_mode=2))
+
+
+def postroom(stage: Stage, *words: str) -> str:
+    command = stage.fork("-m", "postroom", *words, "--app", "tests.apps.shapes")
+    assert command.wait(PATIENCE) == 0 or words == ("doctor",), stage.log(command)
+    return stage.log(command)
+
+
+@pytest.mark.parametrize("arguments", [None, {"x-queue-type": "classic"}])
+def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: dict[str, str] | None) -> None:
+    publish_the_old_way(
+        stage, {"n": "old"}, {"do": "fail"}, {"do": "fail at first", "n": "retried"}, arguments=arguments
+    )
+    stage.publish("plain", {"n": "new"})
+    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 1, PATIENCE)
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.ns())
+    publish_the_old_way(stage, {"n": "old again"}, arguments=arguments)
+    stage.until(lambda: len(stage.ns()) == 5 and stage.dead("plain"))
+    assert sorted(stage.ns()) == ["delayed", "new", "old", "old again", "retried"]
+    assert stage.broker.figures("plain").dead == 1
+
+
+def test_an_event_that_kills_its_consumer_is_buried_and_no_other(stage: Stage) -> None:
+    publish_the_old_way(stage, {"do": "kill all", "n": "bad"}, *({"n": n} for n in range(20)))
+    while not stage.dead("plain"):
+        assert stage.ns("begin").count("bad") < 5, stage.log()
+        consumer = stage.consumer("--queue", "plain")
+        stage.until(lambda: consumer.poll() is not None or stage.dead("plain"))  # noqa: B023
+    stage.until(lambda: set(stage.ns()) == set(range(20)))
+    assert list(stage.reasons("plain").values()) == [
+        "it killed 2 executors; the last ended together with its consumer"
+    ]
+
+
+def test_events_that_were_returned_run_once_and_are_no_suspects(stage: Stage) -> None:
+    publish_the_old_way(stage, *({"n": n} for n in range(20)))
+    for _ in range(3):
+        stage.until(lambda: len(stage.broker.peek("plain", 20)) == 20)
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.ns()) == 20)
+    assert stage.stop(consumer) == 0
+    assert sorted(stage.ns()) == list(range(20))
+    assert len({effect["pid"] for effect in stage.effects("end")}) == 1
+    assert stage.empty("plain")
+
+
+def test_its_events_move_to_another_broker(stage: Stage) -> None:
+    publish_the_old_way(stage, *({"n": n} for n in range(20)))
+    new = Stage(stage.folder, f"sqlite:///{stage.folder}/new.db")
+    assert "plain: 20 events and 0 dead letters moved" in postroom(new, "move", "plain", "--from", stage.url)
+    assert [json.loads(each.body)["n"] for each in new.broker.peek("plain", 100)] == list(range(20))
+    assert stage.empty("plain")
+    new.end()
+
+
+def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(stage: Stage, rabbit_node: RabbitNode) -> None:
+    publish_the_old_way(stage, {"do": "bury"})
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.dead("plain"))
+    stage.stop(consumer)
+    stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, PATIENCE)
+    told = postroom(stage, "doctor")
+    assert "warning  queue plain: it is a classic queue" in told
+    assert "rabbitmqctl delete_queue -p VHOST --if-empty plain" in told
+    assert "other properties" not in told
+    rabbit_node.control("delete_queue", "-p", stage.url.rpartition("/")[2], "--if-empty", "plain")
+    stage.consumer("--queue", "plain")
+    stage.publish("plain", {"n": "new"})
+    assert stage.broker.make_due("plain", lambda _: True) == 1
+    stage.until(lambda: sorted(stage.ns()) == ["delayed", "new"])
+    assert len(stage.dead("plain")) == 1
+    assert "classic" not in postroom(stage, "doctor")
