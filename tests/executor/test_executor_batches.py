@@ -1,7 +1,12 @@
 """Batches: when they are due, and how they fail."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
+from postroom import BatchWorker, Event, assign_queue, current_events, queue_json_publish_many
+from postroom.testing.room import Room
 from postroom.wire import headers as h
 from tests.consumer.stage import Stage
 
@@ -40,3 +45,32 @@ def test_a_segfault_in_a_batch_buries_exactly_one(stage: Stage) -> None:
     assert stage.reasons("batch") == {ids[31]: "it killed 2 executors; the last was killed by signal SIGSEGV"}
     done = [n for e in stage.effects("batch done") for n in e["ns"]]
     assert sorted(done) == sorted(set(range(50)) - {31})
+
+
+@pytest.mark.parametrize("queue", ["mails", "async_mails"])
+@pytest.mark.parametrize(
+    ("do", "size", "bad"), [("fail", 100, 61), ("os._exit", 8, 5), ("sleep", 3, 2), ("in C", 3, 2)]
+)
+def test_events_that_are_done_never_run_again(stage: Stage, queue: str, do: str, size: int, bad: int) -> None:
+    ids = stage.publish(queue, *({"n": n, "do": do if n == bad else "ok"} for n in range(size)))
+    stage.consumer("--queue", queue, "--kill-after=1", app="tests.apps.mailing")
+    stage.until(lambda: stage.dead(queue) and stage.empty(queue))
+    assert stage.reasons(queue).keys() == {ids[bad]}
+    assert sorted(stage.ns("sent")) == [n for n in range(size) if n != bad]
+
+
+def test_an_error_after_all_are_done_is_logged(postroom: Room, caplog: pytest.LogCaptureFixture) -> None:
+    sent = []
+
+    @assign_queue("closes_badly")
+    class ClosesBadly(BatchWorker[int]):
+        def consume_batch(self, events: list[int]) -> None:
+            with ThreadPoolExecutor(2) as threads:
+                list(threads.map(Event.done, current_events()))
+            sent.extend(events)
+            raise OSError("the connection cannot be closed")
+
+    queue_json_publish_many("closes_badly", [1, 2, 3])
+    postroom.drain()
+    assert sent == [1, 2, 3]
+    assert "the connection cannot be closed" in caplog.text

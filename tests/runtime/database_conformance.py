@@ -86,6 +86,7 @@ class Books:
         def book_all(events: list[tuple[int, str]]) -> None:
             for event, (number, do) in zip(current_events(), events, strict=True):
                 self.book(number, do, event.id if event.id.isalnum() and event.id.isascii() else "")
+                event.done()  # which must not count if the batch is rolled back
 
         consume = app.function(book_all)
 

@@ -12,7 +12,7 @@ from postroom.runtime.worker_loop import current_loop
 from postroom.wire import headers as h
 from postroom.wire.event import event_of
 
-from .consume import Job, Opened, begin_part, end_part, items_of
+from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import RUNNING, SENT, Item, Scoreboard
 from .report import Report
 from .slot import Slot
@@ -165,7 +165,8 @@ class WorkerTasks:
         try:
             if good:
                 slot.arm(good[0][0].place)
-                await runner.call(begin_part(report, good, partial(_restart_time_limit, slot, slot.started)))
+                with marking_done(report, good):
+                    await runner.call(begin_part(report, good, partial(_restart_time_limit, slot, slot.started)))
         except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
             error = raised
         why = slot.disarm()

@@ -1,19 +1,23 @@
 """Consumes one event, or one batch, on the calling thread and within its time limit."""
 
+import logging
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from typing import Any, TypeVar
 
 from postroom.queues.signals import EventCancelled, TimeLimitReached
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
-from postroom.wire.event import Event, event_of
+from postroom.wire.event import Event, event_of, listening_to_done
 
 from .protocol import FINISHED, RUNNING, SENT, Item
 from .report import Report
 from .runner import QueueRunner
 from .slot import Slot
+
+log = logging.getLogger("postroom")
 
 T = TypeVar("T")
 
@@ -72,7 +76,8 @@ def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
     while stack:
         part = stack.pop()
         attempt = begin_part(report, part, slot.restart)
-        _, error = _attempt(slot, part[0][0].place, copy_context().run, runner.call, attempt)
+        with marking_done(report, part):
+            _, error = _attempt(slot, part[0][0].place, copy_context().run, runner.call, attempt)
         # The first half is on top, so events keep their order.
         stack += reversed(end_part(report, part, error, slot.started, not stack))
 
@@ -85,21 +90,42 @@ def begin_part(report: Report, part: list[Opened], restart_time_limit: Callable[
     return Attempt(runner.name, messages, events, list(payloads), runner.clock, restart_time_limit)
 
 
+def marking_done(report: Report, part: list[Opened]) -> AbstractContextManager[None]:
+    """Within the block, ``Event.done`` marks these events as finished on the scoreboard, which survives a crash."""
+    if report.runner.options.once:  # a failure rolls back what the worker has done
+        return nullcontext()
+    places: dict[int, int] = {}  # by the identity of the ``Event``, because a batch may have the same id twice
+
+    def mark(done: Event) -> None:
+        if len(places) < len(part):  # most workers never call it
+            places.update({id(event): item.place for item, event, _ in part})
+        if id(done) in places:
+            report.scoreboard.states[places[id(done)]] = FINISHED
+
+    return listening_to_done(mark)
+
+
 def end_part(
     report: Report, part: list[Opened], error: BaseException | None, started: float, idle: bool
 ) -> list[list[Opened]]:
-    """Reports the outcome of a batch, or of a part of one. If several events have failed together, returns their two
-    halves instead, which must run again."""
+    """Reports the outcome of a batch, or of a part of one. If several events have failed together, returns the two
+    halves of those that the worker has not marked as done, which must run again."""
     places = [item.place for item, _, _ in part]
     if error is None:
         report.scoreboard.mark_all(places, FINISHED)
         report.done(places, time.monotonic() - started, idle)
-    elif len(part) == 1:
+        return []
+    done = {place for place in places if report.scoreboard.states[place] == FINISHED}
+    rest = [each for each in part if each[0].place not in done]
+    if len(part) == 1 and rest:
         report.settle(part[0][0], error, None, started, idle)
-    else:
-        report.scoreboard.mark_all(places, SENT)
-        return [part[: len(part) // 2], part[len(part) // 2 :]]
-    return []
+        return []
+    report.scoreboard.mark_all([item.place for item, _, _ in rest], SENT)
+    if not rest:
+        log.error("a batch of %s has raised after all its events were done", report.runner.name, exc_info=error)
+    if done:
+        report.done([place for place in places if place in done], time.monotonic() - started, True)
+    return [half for half in (rest[: len(rest) // 2], rest[len(rest) // 2 :]) if half]
 
 
 def _open(runner: QueueRunner, items: list[Item], good: list[Opened]) -> None:

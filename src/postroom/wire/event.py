@@ -1,7 +1,8 @@
 """An event as its worker sees it: the message's metadata, without the payload."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import SupportsFloat
 
 from msgspec import Struct
@@ -55,6 +56,27 @@ class Event(Struct, frozen=True):
         report = Progress(None if done is None else float(done), None if total is None else float(total), str(text))
         for listener in _progress_listeners:
             listener(self.queue, self.id, report)
+
+    def done(self) -> None:
+        """Says that this event of a batch is done, so that it does not run again if the batch raises, exceeds its
+        time limit or kills its executor. Any thread may call it, once the event's effect cannot be rolled back.
+
+        It does nothing outside a batch, and with ``once=True``, whose transaction commits all events or none."""
+        for listener in _done_listeners.copy():
+            listener(self)
+
+
+_done_listeners: set[Callable[[Event], None]] = set()
+
+
+@contextmanager
+def listening_to_done(listener: Callable[[Event], None]) -> Iterator[None]:
+    """Within the block, calls ``listener`` with each event that any thread says is done."""
+    _done_listeners.add(listener)
+    try:
+        yield
+    finally:
+        _done_listeners.discard(listener)
 
 
 _progress_listeners: list[Callable[[str, str, Progress], None]] = []
