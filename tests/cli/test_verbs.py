@@ -138,6 +138,14 @@ def test_purge_says_how_many(project: Project) -> None:
     assert own_events(told) == f"0 events of {project.invites} deleted\n"
 
 
+def test_purge_all(project: Project) -> None:
+    project.ok("publish", project.invites, stdin=f"{TEAM_7}\n" * 3)
+    for words in ((), ("--all", project.invites)):
+        assert "either one queue or --all" in project.command("purge_queue", *words, "--yes").err
+    assert f"3 events of {project.invites} deleted\n" in project.ok("purge_queue", "--all", "--yes")
+    assert project.figures(project.invites)["ready"] == 0
+
+
 def own_events(told: str) -> str:
     """Without the line on delayed events, which those of other tests on a shared broker bring about."""
     return told.replace(

@@ -3,30 +3,54 @@
 import sys
 from typing import Any
 
+from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.operate.formatting import counted
 from postroom.operate.purge import purge, purge_dead
+from postroom.queues import registry
 
-from .app_and_broker import broker_with_queue
+from .app_and_broker import application_for, broker_for, broker_with_queue
+from .errors import UsageError
 from .input import confirmed
 
 
 def add_arguments(parser: Any) -> None:
-    parser.add_argument("name", metavar="Q", help="the queue")
+    parser.add_argument("name", metavar="Q", nargs="?", help="the queue")
+    parser.add_argument("--all", action="store_true", help="every queue that the application declares")
     parser.add_argument("--dead", action="store_true", help="delete the queue's dead letters instead")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def run(args: Any) -> int:
     """Returns exit status 1 if the user does not confirm."""
-    broker = broker_with_queue(args)
+    if args.all == (args.name is not None):
+        raise UsageError("name either one queue or --all")
+    if args.all:
+        application_for(args)  # the broker may have the queues of other applications too
+        broker = broker_for(args)
+        queues = _existing(broker)
+    else:
+        broker = broker_with_queue(args)
+        queues = {args.name: broker.figures(args.name)}
     noun = "dead letter" if args.dead else "event"
-    figures = broker.figures(args.name)
-    there = figures.dead if args.dead else figures.ready + (figures.delayed or 0)
-    if not confirmed(f"Delete {counted(there, noun)} of {args.name}, for good?", args.yes):
+    there = sum(each.dead if args.dead else each.ready + (each.delayed or 0) for each in queues.values())
+    which = counted(len(queues), "queue") if args.all else args.name
+    if not confirmed(f"Delete {counted(there, noun)} of {which}, for good?", args.yes):
         print("nothing was deleted", file=sys.stderr)
         return 1
-    gone = purge_dead(broker, args.name) if args.dead else purge(broker, args.name)
-    print(f"{counted(gone, noun)} of {args.name} deleted")
-    if not args.dead and figures.delayed is None and broker.delayed():
+    for name in queues:
+        gone = purge_dead(broker, name) if args.dead else purge(broker, name)
+        print(f"{counted(gone, noun)} of {name} deleted")
+    if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():
         print("delayed events are not deleted, because RabbitMQ does not store them by queue: they will still arrive")
     return 0
+
+
+def _existing(broker: Broker) -> dict[str, Figures]:
+    """Returns the figures of the application's queues, without those that the broker does not have yet."""
+    found = {}
+    for name, figures in broker.all_figures(sorted(queue.name for queue in registry.queues())).items():
+        if isinstance(figures, Figures):
+            found[name] = figures
+        elif not isinstance(figures, MissingQueue):
+            raise figures
+    return found

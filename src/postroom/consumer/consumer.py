@@ -278,7 +278,7 @@ class Stop:
         self.asked = asyncio.Event()
         self.at_once = asyncio.Event()
         self.failed = False
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):  # the last is Zulip's
             self._loop.add_signal_handler(number, self.ask)
         self._loop.add_signal_handler(signal.SIGQUIT, self.ask_at_once)
         self._loop.set_exception_handler(self._raised)

@@ -44,7 +44,7 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     consumer = InlineConsumer(broker, loop, wait, log)
     for queue in serving:
         consumer.start(queue.name)
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
     wait(consumer.open(serving))
     drain_unused_outbox()

@@ -6,12 +6,14 @@ from pathlib import Path
 
 from django.apps import apps
 from django.conf import settings as django_settings
+from django.core.management import get_commands, load_command_class
 
 from postroom.operate.deploy import Programs
 from postroom.runtime.runtime import settings
 from postroom.settings import DJANGO
 
 from .manage import started_by
+from .management.commands import process_queue
 
 
 def programs() -> Programs:
@@ -31,7 +33,13 @@ def programs() -> Programs:
         environment={name: os.environ[name] for name in variables if name in os.environ},
         written=_written(),
         mail_server=[*command, "mail_server"] if apps.is_installed("postroom.processors.inbound_mail") else [],
+        shadowed=has_manage and _is_shadowed(),
     )
+
+
+def _is_shadowed() -> bool:
+    """Returns whether ``manage.py process_queue`` is the project's own command, and not ours or a subclass of it."""
+    return not isinstance(load_command_class(get_commands()["process_queue"], "process_queue"), process_queue.Command)
 
 
 def _name(folder: Path) -> str:

@@ -56,7 +56,7 @@ def remember() -> None:
     if command in (["process_queue"], ["postroom"]) or not settings.SETTINGS_MODULE:
         os.environ[VARIABLE] = json.dumps(typed)
     elif program := started_by():  # by a command of the project's own, which has called ours
-        os.environ[VARIABLE] = json.dumps([*program, "process_queue", "--all"])
+        os.environ[VARIABLE] = json.dumps([*program, "postroom", "process_queue", "--all"])
 
 
 def started_by() -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from postroom.errors import Unsupported
 from postroom.policy.verdict import FailureKind
 from postroom.queues.assign import Assignment, WorkerKind
+from postroom.queues.class_attributes import name_instance
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.extensions import entered
@@ -60,6 +61,7 @@ class QueueRunner:
         self.context = copy_context()
         if inspect.isclass(assignment.target):
             self._worker = self._set_up(assignment.target)
+            name_instance(self._worker, name)
             consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
             self._set_up(self._worker.start)
         if to_sync is not None and self.kind.is_async:

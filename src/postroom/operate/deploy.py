@@ -35,7 +35,8 @@ class Programs(Struct, kw_only=True):
     ``name``: that of the application. ``command``: the words before the verb. ``app``: the flag ``--app``, or nothing
     if the command needs none. ``directory``: the working directory. ``environment``: the variables that they need
     besides Postroom's. ``written``: the folders in which they write, as far as the settings say. ``mail_server``: the
-    command that receives mails from the mail server, if the application receives any."""
+    command that receives mails from the mail server, if the application receives any. ``shadowed``: the
+    application has another command that is called ``process_queue``."""
 
     name: str
     command: list[str]
@@ -44,6 +45,7 @@ class Programs(Struct, kw_only=True):
     environment: dict[str, str] = {}
     written: list[str] = []
     mail_server: list[str] = []
+    shadowed: bool = False
 
 
 class Plan(Programs):
@@ -73,7 +75,8 @@ class Plan(Programs):
     def consumer(self, which: str) -> list[str]:
         """The command ``process_queue``. ``which``: the flag that selects queues."""
         grace = [] if self.grace == DEFAULT_GRACE else [f"--grace={self.grace:g}"]
-        return [*self.command, "process_queue", *self.app, *grace, which, *(self.pool if which == "--shared" else [])]
+        verb = ["postroom", "process_queue"] if self.shadowed else ["process_queue"]
+        return [*self.command, *verb, *self.app, *grace, which, *(self.pool if which == "--shared" else [])]
 
     def services(self) -> dict[str, tuple[str, list[str]]]:
         """Returns the description and command of each service besides the consumers, by name."""

@@ -27,6 +27,7 @@ MAX_DELAY = 365 * 86400.0
 def queue_json_publish(
     queue: Queue[P] | str,
     payload: P,
+    processor: Callable[[Any], object] | None = None,
     *,
     delay: float | timedelta = 0,
     at: datetime | None = None,
@@ -44,6 +45,7 @@ def queue_json_publish(
     """Publishes one event and returns its id once the broker has it on disk.
 
     - ``payload``: an object of the queue's type, or, if the queue is given by name, a mapping of its fields.
+    - ``processor``: accepted for Zulip's callers, and never called. Zulip calls it only when it has no broker.
     - ``delay``: seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by``.
     - ``at``: the time at which it is due, with a time zone, instead of a delay.
     - ``expires``: seconds or a ``timedelta`` after which the event is discarded if it has not started.
@@ -70,6 +72,8 @@ def queue_json_publish(
     if the event is certainly not in the queue, and PublishUnknown if it may be. Raises OutboxError if the database
     has no outbox, and PostroomError if it would block a running event loop, unless ``connection`` is given.
     """
+    if processor is not None and not callable(processor):
+        raise TypeError(f"queue_json_publish takes its options by name, such as delay={processor!r:.80}")
     refuse_async("queue_json_publish", "aqueue_json_publish", connection)
     declared = registry.queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)

@@ -4,15 +4,17 @@ import inspect
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
+from functools import wraps
 from types import SimpleNamespace
-from typing import Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec, mentions_pydantic, name_of
 
+from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse
 from .queue import Queue
 from .retry_rule import RetryRule, check_rules
@@ -122,6 +124,10 @@ class AssignQueue(_OtherOptions, frozen=True):
       event was buried. Results are stored in the broker, or with RabbitMQ in the application's database.
     - ``once``: deduplicates events by their id, in a database of Django or SQLAlchemy. See below.
     - ``using``: the name of the database for ``once``, if it is not the application's default one.
+    - ``enabled``: False declares the queue without this worker.
+
+    A worker class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
+    ``sleep_delay``. The options given here win.
 
     With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
     is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
@@ -146,9 +152,6 @@ class AssignQueue(_OtherOptions, frozen=True):
             why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
             refuse(DeclarationError(f"{why}with a Queue or the name of one"), here())
 
-    def __call__(self, target: W) -> W:
-        return self._register(target)
-
     def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
         place = here()
         if isinstance(self.queue, Queue | str):
@@ -159,7 +162,48 @@ class AssignQueue(_OtherOptions, frozen=True):
         return target
 
 
-assign_queue = declares("assign_queue")(AssignQueue)
+class AssignWorker(AssignQueue, frozen=True):
+    __doc__ = AssignQueue.__doc__
+
+    enabled: bool = True
+    is_test_queue: bool = False
+
+    def __call__(self, target: W) -> W:
+        if not isinstance(self.queue, Queue | str):
+            return target
+        name = self.queue.name if isinstance(self.queue, Queue) else self.queue
+        try:
+            if self.is_test_queue:
+                raise DeclarationError(
+                    f"queue {name!r}: Postroom has no test queues, because --all runs every worker; instead of"
+                    " is_test_queue, pass enabled= with a setting that is true only in tests"
+                )
+            class_attributes.complete(target, name)
+            if self.enabled:
+                return self._register(target)
+            _queue_for(self.queue, target)  # publishers may still use it
+        except DeclarationError as error:
+            refuse(error, here())
+        return target
+
+
+def _with_class_attributes(declare: W) -> W:
+    """Wraps ``AssignWorker``, so that a worker class's attributes supply the options that the caller has left out."""
+
+    @wraps(declare, updated=())
+    def declaring(*given: Any, **options: Any) -> Callable[[Any], Any]:
+        declaration = declare(*given, **options)
+
+        def decorate(target: Any) -> Any:
+            more = class_attributes.options_of(target, options)
+            return (structs.replace(declaration, **more) if more else declaration)(target)
+
+        return decorate
+
+    return cast(W, declaring)
+
+
+assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
 
 
 def _assignment(

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 P = TypeVar("P")
 
@@ -11,6 +11,9 @@ class _Worker(ABC, Generic[P]):
     """The base of worker classes. Each executor creates one instance.
 
     If ``consume`` or ``consume_batch`` is async, ``start`` and ``stop`` may be too, and all run on the event loop."""
+
+    if TYPE_CHECKING:
+        queue_name: str  # ``assign_queue`` sets it
 
     def start(self) -> Awaitable[None] | None:
         """Opens resources that all events use, such as a connection. Runs once, before the first event."""
@@ -36,4 +39,5 @@ class BatchWorker(_Worker[P]):
     @abstractmethod
     def consume_batch(self, events: list[P]) -> Awaitable[None] | None:
         """Handles a batch of events. Returning acknowledges all of them. After an exception the batch is split in
-        half and run again, until the failing events are isolated. So use a transaction, or make this idempotent."""
+        half and run again, until the failing events are isolated. So use a transaction, make this idempotent, or
+        call ``Event.done`` for each of ``current_events`` that must not run again."""

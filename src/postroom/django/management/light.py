@@ -20,12 +20,13 @@ def become_consumer_early() -> None:
     """Runs the command ``process_queue`` now, if it is what Django is being set up for. Otherwise this process would
     import all models, only to be replaced. An app that precedes ours in INSTALLED_APPS may override the command."""
     program, *words = manage.words() or [""]
-    if words[:1] == ["postroom"]:
+    typed = words[:1]
+    if typed == ["postroom"]:
         del words[0]
     if words[:1] != ["process_queue"]:
         return
     earlier = (find_commands(f"{app.path}/management") for app in apps.app_configs.values())
-    if {"postroom", "process_queue"}.isdisjoint(chain.from_iterable(earlier)):
+    if typed[0] not in chain.from_iterable(earlier):
         load_command_class("postroom.django", "process_queue").run_from_argv([program, *words])
 
 

@@ -7,7 +7,9 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from postroom.cli.main import main
 from postroom.cli.verbs import VERBS
+from postroom.django.management.commands import process_queue
 from postroom.django.management.light import become
+from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
 from postroom.errors import did_you_mean
 from postroom.settings import DJANGO
@@ -20,6 +22,7 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
+        add_skip_checks(parser)
         parser.add_argument("verb", metavar="VERB")
         parser.add_argument("words", nargs=argparse.REMAINDER, metavar="…", help="the verb's own arguments")
 
@@ -29,7 +32,7 @@ class Command(BaseCommand):
         if name not in (*VERBS, "help"):
             raise CommandError(f"there is no command {name!r}{did_you_mean(name, list(VERBS))}", returncode=2)
         if name == "process_queue":
-            call_command(name, *words)
+            call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return
         if name == "run":
             become(name, words)

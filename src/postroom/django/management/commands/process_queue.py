@@ -6,6 +6,9 @@ from django.core.management.base import BaseCommand, CommandParser
 from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
 from postroom.django.management.light import become
+from postroom.django.management.options import add_skip_checks
+
+_OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
 
 
 class Command(BaseCommand):
@@ -15,6 +18,7 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
+        add_skip_checks(parser)
         add_broker_argument(parser)
         process_queue.add_arguments(parser)
 
@@ -26,7 +30,7 @@ class Command(BaseCommand):
 
 def _words(name: str, value: Any) -> Iterator[str]:
     """Yields an option as the user typed it."""
-    flag = f"--{name.replace('_', '-')}"
+    flag = f"--{name if name in _OF_ZULIP else name.replace('_', '-')}"
     if value is True:
         yield flag
     elif isinstance(value, list):

@@ -8,6 +8,7 @@ from postroom.cli import purge_queue
 from postroom.cli.errors import UsageError
 from postroom.cli.main import add_broker_argument
 from postroom.cli.verbs import typed
+from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
 from postroom.errors import PostroomError
 from postroom.settings import DJANGO
@@ -18,6 +19,7 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
+        add_skip_checks(parser)
         add_broker_argument(parser)
         purge_queue.add_arguments(parser)
 
