@@ -10,8 +10,10 @@ from postroom.errors import SettingsError
 from postroom.runtime.runtime import current
 
 from . import backend_extension, beat
+from .doctor import Doctor
 from .extension import CeleryExtension
 from .queues import names, queue_of
+from .revocations import Revocations
 
 
 def load(name: str) -> None:
@@ -29,6 +31,8 @@ def load(name: str) -> None:
         app.finalize(auto=True)
         backend_extension.install(app)
         beat.install(app)
+        extensions.install(Revocations(app))
+        extensions.install(Doctor(app))
         for each in names(app):
             extension.declare(queue_of(each).name)
     except BaseException:

@@ -8,7 +8,7 @@ from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import ensure_bytes
 
-from postroom.errors import BrokerError
+from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.results import IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
 
@@ -16,6 +16,7 @@ from . import result_rows as rows
 from .application import apply_settings
 from .chords import Chord
 from .result_rows import QUEUE
+from .transactions import waits_for_commit
 
 MIN_POLL_INTERVAL: Final = 0.002
 POLL_SHARE: Final = 0.1
@@ -179,3 +180,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
 def _refuse_to_wait(awaited: Iterable[Any]) -> None:
     """Raises PostroomError if one of these results, or of their parents, waits for the caller's own commit."""
+    for result in awaited:
+        while result is not None:
+            if waits_for_commit(result.id):
+                raise PostroomError(
+                    f"the task {result.id} is published when this transaction commits, so its result cannot come "
+                    "before: wait after the commit, or call it with apply_async(..., outbox=False)"
+                )
+            _refuse_to_wait(getattr(result, "results", ()))
+            result = result.parent

@@ -1,39 +1,214 @@
-"""The kombu transport of the broker URL ``postroom://``."""
+"""The kombu transport of the broker URL ``postroom://``.
 
-import time
-from datetime import datetime
-from typing import Any
+Tasks go to Postroom's queues. Exchanges, their bindings and the replies to control commands stay in this process.
+"""
 
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, Final, NoReturn
+
+from kombu import serialization
+from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
-from kombu.transport import memory
+from kombu.transport import memory, virtual
 
-from postroom.errors import NotPublished, PublishUnknown
-from postroom.publish.publish import queue_json_publish
+from postroom.brokers.base import Figures, MissingQueue
+from postroom.errors import BrokerError, PostroomError
+from postroom.queues.discovery import celery_queue
+from postroom.runtime.runtime import broker
 
 from .application import apply_settings
-from .message import pack
-from .queues import queue_of
+from .publishing import publish_task, publishing_app
+
+PIDBOX: Final = ".pidbox"
+"""Ends the names of the exchanges and queues for control commands and their replies."""
+
+_binding: Final = threading.Lock()
 
 
 class Channel(memory.Channel):  # type: ignore[misc]
-    """Publishes tasks to Postroom's queues. Exchanges and their bindings stay in this process."""
+    """Raises kombu's OperationalError if the broker fails. Kombu does not publish again after that error, so it makes
+    no duplicates: Postroom has already tried for ``publish_timeout``."""
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        headers = message["headers"]
-        if "task" not in headers:
-            return
         apply_settings()
-        properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
-        payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
-        eta = headers.get("eta")
-        delay = max(0.0, datetime.fromisoformat(eta).timestamp() - time.time()) if eta else 0.0
+        with _as_operational_error():
+            if "task" in message["headers"]:
+                message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
+                if "beat" in sys.argv and "celery.apps.beat" in sys.modules:  # Celery does this itself since 5.7
+                    message["headers"].setdefault("celery_beat_task", True)
+                for queue in self._route(message["headers"]["task"], exchange, routing_key):
+                    publish_task(publishing_app(), queue, message)
+            elif exchange.endswith(PIDBOX):
+                self._control(message)
+            elif exchange != publishing_app().conf.event_exchange:  # nobody can monitor these, as doctor says
+                raise PostroomError(
+                    f"the message for {exchange or routing_key!r} is not a task in Celery's protocol 2, and "
+                    "postroom:// carries nothing else: use queue_json_publish, or a connection to another broker"
+                )
+
+    def _route(self, task: str, exchange: str, routing_key: str) -> list[str]:
+        """Returns the queues of a task. Raises PostroomError if there is none, where RabbitMQ would drop it."""
+        if not exchange:
+            return [routing_key]
+        # On a real broker it is the workers that bind the queues of task_queues.
+        for queue in list(publishing_app().amqp.queues.values()):
+            if any(each.exchange and each.exchange.name == exchange for each in (queue, *queue.bindings)):
+                if isinstance(queue, Broadcast):
+                    raise PostroomError(
+                        f"the task {task} is routed to the broadcast queue {exchange!r}, but Postroom runs a task in "
+                        "one consumer only: give each host a queue of its own, and publish to each"
+                    )
+                if queue.name not in self._bound:
+                    queue(self).declare()
+                    self._bound.add(queue.name)
+        queues = sorted(self._lookup(exchange, routing_key))
+        if not queues:
+            raise PostroomError(
+                f"the task {task} was not published, because no queue is bound to the exchange {exchange!r} with "
+                f"the routing key {routing_key!r}: add one to task_queues"
+            )
+        return queues
+
+    @cached_property
+    def _bound(self) -> set[str]:
+        return set()
+
+    def typeof(self, exchange: str, default: str = "direct") -> Any:
         try:
-            for name in self._lookup(exchange, routing_key) if exchange else [routing_key]:
-                queue_json_publish(queue_of(name), payload, delay=delay, event_id=headers["id"])
-        except (NotPublished, PublishUnknown) as error:
-            raise OperationalError(str(error)) from error
+            return super().typeof(exchange, default)
+        except KeyError as error:
+            raise PostroomError(
+                f"postroom:// has no exchanges of the type {error}: make {exchange!r} direct, topic or fanout"
+            ) from None
+
+    def queue_bind(self, *args: Any, **options: Any) -> None:
+        with _binding:  # or another thread may route by a binding that is not complete
+            super().queue_bind(*args, **options)
+
+    def _control(self, message: dict[str, Any]) -> None:
+        from .control import answer  # a process that only publishes does not need it
+
+        kind = message["content-type"]
+        command = serialization.loads(message["body"], kind, message["content-encoding"], [kind])
+        replies = answer(publishing_app(), command)
+        for node, reply in replies.items() if "reply_to" in command else ():
+            _, encoding, body = serialization.dumps({node: reply}, serialization.registry.type_to_name[kind])
+            sent = self.prepare_message(body, 0, kind, encoding, {"ticket": command["ticket"]})
+            super().basic_publish(sent, command["reply_to"]["exchange"], command["reply_to"]["routing_key"])
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        if not queue or queue.endswith(PIDBOX):
+            return super().queue_declare(queue, passive, **options)
+        return _Declared(queue)
+
+    def queue_purge(self, queue: str, **options: Any) -> int:
+        """Deletes the ready and the delayed tasks. Dead letters stay."""
+        apply_settings()
+        with _as_operational_error():
+            try:
+                return broker().purge(celery_queue(queue))
+            except MissingQueue:
+                return 0
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
+        if not (queue.endswith(PIDBOX) or if_empty or (if_unused and _figures(queue).consumers)):
+            self.queue_purge(queue)
+        super().queue_delete(queue, if_unused, if_empty, **options)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        self.queue_delete(queue)
+
+    def basic_consume(self, queue: str, *args: Any, **options: Any) -> Any:
+        if not (queue.endswith(PIDBOX) and ".reply." in queue):
+            _refuse_to_consume(queue)
+        return super().basic_consume(queue, *args, **options)
+
+    def basic_get(self, queue: str, *args: Any, **options: Any) -> NoReturn:
+        _refuse_to_consume(queue)
+
+    @property
+    def client(self) -> "_Client":
+        return _Client()
 
 
 class Transport(memory.Transport):  # type: ignore[misc]
     Channel = Channel
     driver_type = driver_name = "postroom"
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        return {}  # with a default host, kombu would warn that the URL has none
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Does not wait, because all replies to a control command are there when its publish returns."""
+        virtual.Transport.drain_events(self, connection, 0)
+
+
+class _Declared:
+    """The answer to ``queue_declare``. It asks the broker only if a number is read, which a publish does not."""
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+
+    @cached_property
+    def _figures(self) -> Figures:
+        return _figures(self.queue)
+
+    @property
+    def message_count(self) -> int:
+        return self._figures.ready
+
+    @property
+    def consumer_count(self) -> int:
+        return self._figures.consumers
+
+    def __getitem__(self, index: int) -> Any:
+        return getattr(self, ("queue", "message_count", "consumer_count")[index])
+
+
+class _Client:
+    """Stands for the Redis client of kombu's channel, which projects ask for the length of a queue."""
+
+    def llen(self, name: str) -> int:
+        return _figures(name).ready
+
+    def ping(self) -> bool:
+        apply_settings()
+        with _as_operational_error():
+            broker().delayed()
+        return True
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the broker is Postroom, which answers llen and ping of Redis's commands, but not {name}: "
+            "use postroom.queue_figures, or connect to Redis yourself"
+        )
+
+
+def _figures(queue: str) -> Figures:
+    """Returns the figures of a Celery queue. One that nobody has used yet is empty."""
+    apply_settings()
+    with _as_operational_error():
+        try:
+            return broker().figures(celery_queue(queue))
+        except MissingQueue:
+            return Figures(0, 0, 0, 0, 0, None, False)
+
+
+def _refuse_to_consume(queue: str) -> NoReturn:
+    raise PostroomError(
+        f"the queue {queue!r} cannot be consumed through postroom://: run postroom process_queue instead of celery "
+        "worker, the dashboard instead of Flower, and another result backend than rpc://"
+    )
+
+
+@contextmanager
+def _as_operational_error() -> Iterator[None]:
+    try:
+        yield
+    except BrokerError as error:
+        raise OperationalError(str(error)) from error

@@ -3,6 +3,7 @@
 Stop the workers of the other broker first. You can interrupt the command and run it again.
 """
 
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from postroom.errors import PostroomError
 from postroom.operate.formatting import counted
 from postroom.operate.move import move
 from postroom.printable import safe
+from postroom.queues.discovery import load_celery
 from postroom.runtime import runtime
 from postroom.runtime.runtime import connect, settings
 from postroom.settings import names_database
@@ -21,11 +23,16 @@ from .output import Progress
 
 def add_arguments(parser: Any) -> None:
     parser.add_argument("names", metavar="Q", nargs="*", help="only these queues")
-    parser.add_argument("--from", metavar="URL", dest="source", required=True, help="the broker to empty")
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("--from", metavar="URL", dest="source", help="the broker to empty")
+    source.add_argument("--from-celery", metavar="URL", help="Celery's former broker_url; Q is then Celery's name")
 
 
 def run(args: Any) -> None:
     new = broker_for(args)
+    if args.from_celery:
+        _from_celery(args.from_celery, args.names)
+        return
     current = settings()
     in_database = names_database(args.source)
     url = (
@@ -53,3 +60,13 @@ def run(args: Any) -> None:
         old.close()
     if not anything:
         print(f"nothing waits in {old.url}")
+
+
+def _from_celery(url: str, queues: list[str]) -> None:
+    if runtime.current().configuration.celery() is None:
+        raise PostroomError('name the Celery application in the setting celery, such as "proj.celery:app"')
+    load_celery()
+    with Progress("tasks") as progress:
+        for moved in import_module("postroom.celery.move").move(url, queues, progress):
+            progress.wipe()
+            print(f"{safe(moved.queue)}: {counted(moved.events, 'task')} moved", flush=True)

@@ -16,13 +16,13 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from postroom.errors import DeclarationError, SettingsError
-from postroom.operate.doctor import password_in_url, secrets_file
+from postroom.operate.doctor import of_extensions, password_in_url, secrets_file
 from postroom.operate.import_application import what_and_where
 from postroom.operate.outbox import read
 from postroom.policy.checks import unrelayed
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
-from postroom.queues.discovery import load_submodule
+from postroom.queues.discovery import load_celery, load_submodule
 from postroom.relay.sources import Source
 from postroom.runtime import runtime
 from postroom.runtime.runtime import connect, settings
@@ -275,4 +275,7 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
             what = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
             risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
             break
+    load_celery()
+    findings = [each for each in of_extensions(None) if each.level != "ok"]
+    risks += [("postroom.W014", f"{each.about}: {each.what}", each.mend) for each in findings]
     return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]

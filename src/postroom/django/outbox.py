@@ -122,6 +122,14 @@ def in_transaction() -> bool:
     return _alias_in_transaction(None) is not None or _read_only_for_now(None) is not None
 
 
+def transactions() -> tuple[list[Any], list[Any]]:
+    """Returns this thread's connections that are in a transaction, the preferred one first, and those of them whose
+    database can have an outbox. The routers are not asked about the default one, as they may depend on a tenant."""
+    found = _with_transactions(None)
+    supported = [each for each in found if each.vendor in VENDORS]
+    return found, [each for each in supported if each.alias == DEFAULT_DB_ALIAS or _may_have_outbox(each.alias)]
+
+
 def open_transactions() -> int:
     return sum(len(each.atomic_blocks) for each in connections.all(initialized_only=True))
 

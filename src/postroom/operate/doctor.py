@@ -161,11 +161,13 @@ def _broker(current: Settings) -> Iterator[Finding]:
     try:
         broker = connect(current.broker, current.secrets, current.management)
         if not (yield from broker.diagnose([queue.name for queue in registry.queues()])):
+            yield from of_extensions(None)
             return
         started = time.monotonic()
         delayed = broker.delayed()
     except PostroomError as error:
         yield problem("broker", str(error))
+        yield from of_extensions(None)
         return
     took = time.monotonic() - started
     if took > SLOW:

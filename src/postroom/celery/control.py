@@ -1,0 +1,199 @@
+"""Answers the commands of ``app.control`` and ``inspect()``, from the broker and from the reports of consumers.
+
+A node is a host with consumers of Celery's queues, and is called ``celery@HOST`` like Celery's worker.
+"""
+
+import logging
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+from celery import Celery, states
+from kombu.matcher import match
+from kombu.serialization import prepare_accept_content
+from kombu.utils.functional import maybe_list
+
+from postroom.brokers.base import EventState, MissingQueue
+from postroom.operate.listing import in_broker
+from postroom.policy.report import WorkerReport
+from postroom.queues.discovery import celery_queue
+from postroom.relay import background_relay
+from postroom.runtime.runtime import broker, current, publish_timeout
+from postroom.settings import CELERY_PREFIX
+
+from . import revocations
+from .message import TaskMessage, body_of, headers_of, properties_of
+from .queues import names
+from .transactions import waits_for_commit
+
+log = logging.getLogger("postroom")
+
+MAX_SCHEDULED: Final = 1000  # of each queue
+FAR: Final = 3600.0
+"""A revoked task that is due later than this many seconds is deleted, so that it cannot outlive its revocation."""
+
+INSTEAD: Final = {
+    "add_consumer": "postroom resume, or start a consumer with -Q",
+    "cancel_consumer": "postroom pause",
+    "shutdown": "send SIGTERM to the consumer",
+    "rate_limit": "set rate_limit on the task",
+    "time_limit": "set time_limit on the task or the call",
+    "enable_events": "use the dashboard or the metrics",
+}
+
+
+class Node:
+    """The consumers of one host. ``is_first``: it reports what belongs to no host."""
+
+    def __init__(self, app: Celery, name: str, reports: list[WorkerReport], is_first: bool) -> None:
+        self._app = app
+        self._name = name
+        self._reports = reports
+        self._is_first = is_first
+
+    def ping(self, **_: Any) -> Any:
+        return {"ok": "pong"}
+
+    def registered(self, **_: Any) -> Any:
+        """Lists the tasks of this process's code, which is taken to be that of the consumers."""
+        self._app.loader.import_default_modules()
+        return sorted(name for name in self._app.tasks if not name.startswith("celery."))
+
+    def active_queues(self, **_: Any) -> Any:
+        queues = sorted({self._celery_name(report.queue) for report in self._reports if not report.stopping})
+        known = self._app.amqp.queues
+        return [(known.get(name) or known.new_missing(name)).as_dict(recurse=True) for name in queues]
+
+    def active(self, **_: Any) -> Any:
+        """Lists the running tasks. Their arguments are left out, because consumers do not report payloads."""
+        return [
+            {
+                **{"id": each.event, "name": each.name, "type": each.name, "hostname": self._name},
+                **{"time_start": time.time() - each.seconds, "worker_pid": each.executor, "acknowledged": False},
+                "delivery_info": {"exchange": "", "routing_key": self._celery_name(report.queue)},
+            }
+            for report in self._reports
+            for each in report.running
+        ]
+
+    def reserved(self, **_: Any) -> Any:
+        held = sum(max(0, report.in_hand - len(report.running)) for report in self._reports)
+        if not held:
+            return []
+        return {"error": f"{held} tasks are prefetched, and Postroom cannot list them: postroom queues counts them"}
+
+    def scheduled(self, **_: Any) -> Any:
+        """Lists the tasks with a countdown, which wait in the broker."""
+        return [each for queue in queues(self._app) for each in self._delayed(queue)] if self._is_first else []
+
+    def query_task(self, ids: Any = (), **_: Any) -> Any:
+        wanted = set(maybe_list(ids))
+        found = {each["id"]: ["active", each] for each in self.active() if each["id"] in wanted}
+        for queue in {report.queue for report in self._reports} if self._is_first else ():
+            for task_id in wanted - set(found):
+                event = broker().find(queue, task_id)
+                if event is not None and event.state is EventState.DELAYED:
+                    found[task_id] = ["scheduled", {"id": task_id}]
+        return found
+
+    def stats(self, **_: Any) -> Any:
+        """``total`` counts the finished tasks by queue, where Celery counts by name."""
+        total: Counter[str] = Counter()
+        slots: Counter[str] = Counter()
+        for report in self._reports:
+            total[self._celery_name(report.queue)] += report.done
+            slots[report.consumer] = max(slots[report.consumer], report.slots)  # its queues share a pool
+        pool = {"implementation": "postroom", "max-concurrency": slots.total()}
+        return {"total": dict(total), "pool": pool, "uptime": round(max(each.up for each in self._reports))}
+
+    def _delayed(self, queue: str) -> Iterator[dict[str, Any]]:
+        accept = prepare_accept_content(self._app.conf.accept_content)
+        try:
+            delayed = broker().peek_delayed(queue, MAX_SCHEDULED)
+        except MissingQueue:
+            return
+        for _, event in delayed:
+            message = msgspec.json.decode(event.body, type=TaskMessage)
+            (args, kwargs, _), properties = body_of(message, accept), properties_of(message)
+            request = {"id": event.id, "name": message.task, "type": message.task, "args": args, "kwargs": kwargs}
+            request["delivery_info"] = properties.get("delivery_info")
+            yield {"eta": headers_of(message)["eta"], "priority": properties.get("priority"), "request": request}
+
+    def _celery_name(self, queue: str) -> str:
+        known = (name for name in names(self._app) if celery_queue(name) == queue)
+        return next(known, queue.removeprefix(CELERY_PREFIX))
+
+
+QUESTIONS: Final[dict[str, Callable[..., Any]]] = {
+    name: method for name, method in vars(Node).items() if not name.startswith("_")
+}
+
+
+def answer(app: Celery, command: Mapping[str, Any]) -> dict[str, Any]:
+    """Carries out a command, and returns the reply of each node. An unknown command is logged, and answered with an
+    error. Raises BrokerError."""
+    method, arguments = command["method"], command["arguments"]
+    if method in QUESTIONS:
+        return {name: QUESTIONS[method](node, **arguments) for name, node in _nodes(app, command).items()}
+    if method == "revoke":
+        reply = _revoke(app, maybe_list(arguments["task_id"]) or [], bool(arguments.get("terminate")))
+    elif method == "revoke_by_stamped_headers":
+        stamps = arguments["headers"]
+        stamps = stamps if isinstance(stamps, Mapping) else dict(each.split("=", 1) for each in stamps)
+        revocations.revoke(revocations.stamp_keys(stamps), bool(arguments.get("terminate")))
+        reply = {"ok": f"headers {stamps} flagged as revoked"}
+    else:
+        advice = INSTEAD.get(method, "postroom --help lists the commands that it has")
+        reply = {"error": f"Postroom does not carry out Celery's control command {method}: {advice}"}
+        log.error("%s", reply["error"])
+    return dict.fromkeys(_nodes(app, command), reply) if "reply_to" in command else {}
+
+
+def queues(app: Celery) -> list[str]:
+    """Returns Postroom's names of the queues that the application names, this process has used, or the broker has."""
+    found = {*map(celery_queue, names(app)), *current().registry.queues, *broker().queues()}
+    return sorted(name for name in found if name.startswith(CELERY_PREFIX))
+
+
+def _reports(app: Celery) -> list[WorkerReport]:
+    return [report for state in in_broker(broker(), queues(app)).queues for report in state.reports]
+
+
+def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
+    """Returns the nodes that a command addresses."""
+    by_name: defaultdict[str, list[WorkerReport]] = defaultdict(list)
+    for report in _reports(app):
+        by_name["celery@" + report.consumer.rpartition(" on ")[2]].append(report)
+    destination, pattern = command.get("destination"), command.get("pattern")
+    chosen = [name for name in sorted(by_name) if not destination or name in destination]
+    chosen = [name for name in chosen if not pattern or match(name, pattern, command.get("matcher"))]
+    return {name: Node(app, name, by_name[name], name == chosen[0]) for name in chosen}
+
+
+def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
+    wanted = [str(each) for each in ids]
+    revocations.revoke(list(wanted), terminate)
+    for queue in queues(app):
+        background_relay.of_process.settle(queue, publish_timeout())  # the task may still be in the outbox
+        for task_id in wanted:
+            if waits_for_commit(task_id):
+                (current().database or broker()).cancel(queue, task_id, False)
+            elif (found := broker().find(queue, task_id)) is not None and found.due > FAR:
+                broker().cancel(queue, task_id, False)
+    running = {each.event: report.queue for report in _reports(app) for each in report.running}
+    for task_id in wanted:
+        if task_id not in running:
+            _mark_as_revoked(app, task_id)
+        elif terminate:  # its executor does this too, unless it hangs in C
+            broker().cancel(running[task_id], task_id, True)
+    return {"ok": f"tasks {wanted} flagged as revoked"}
+
+
+def _mark_as_revoked(app: Celery, task_id: str) -> None:
+    try:
+        if app.backend.get_state(task_id) in (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED):
+            app.backend.mark_as_revoked(task_id, reason="revoked")
+    except NotImplementedError:  # there is no result backend
+        pass

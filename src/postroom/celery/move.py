@@ -1,0 +1,126 @@
+"""Moves the tasks that wait in Celery's former broker into Postroom, through kombu."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from amqp import NotFound
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+from postroom.errors import BrokerError, PostroomError
+from postroom.operate.formatting import counted
+from postroom.operate.move import Moved
+from postroom.queues.discovery import celery_queue
+from postroom.url import masked
+
+from .publishing import publish_task, publishing_app
+from .queues import names
+
+PING_TIMEOUT: Final = 2.0
+DELAY_LEVELS: Final = 28  # the queues of Celery's native delayed delivery
+OF_THE_DELIVERY: Final = ("application_headers", "body_encoding", "delivery_tag", "content_type", "content_encoding")
+
+
+def move(url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[Moved]:
+    """Moves the tasks of these Celery queues, or of all that the application names, and yields the result for each.
+    Ids, countdowns and canvas stay. A task is acknowledged after Postroom has confirmed it, so an interruption may
+    leave one in both brokers.
+
+    Raises PostroomError if Celery's workers still run, and at the end if anything was left behind."""
+    if url.startswith("postroom:"):
+        raise PostroomError("--from-celery takes the broker_url that Celery had before, such as redis://localhost")
+    app, total = publishing_app(), 0
+    left: list[str] = []
+    with app.connection_for_read(url) as connection:
+        try:
+            connection.ensure_connection(max_retries=1)
+            queues = queues or names(app)
+            _refuse_workers(app, connection, queues)
+            _restore_unacknowledged(connection.default_channel)
+            for queue in queues:
+                moved = Moved(celery_queue(queue))
+                for _ in _move_queue(app, connection, queue, left):
+                    moved.events += 1
+                    progress(total := total + 1)
+                yield moved
+            if delayed := _in_delay_queues(connection):
+                left.append(f"{counted(delayed, 'task')} in the queues celery_delayed_*, until they are due")
+        except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
+            raise PostroomError(f"Celery's broker {masked(url)} cannot be used: {error}") from error
+    if left:
+        raise PostroomError(f"{masked(url)} still has {'; '.join(left)}. Run this again later, or a worker of Celery")
+
+
+def _refuse_workers(app: Celery, connection: Any, queues: list[str]) -> None:
+    """A running worker holds tasks that would be missed, or on Redis run twice."""
+    if connection.transport.driver_type == "amqp":
+        running = [name for name in queues if (its := _declared(connection, name)) and its.consumer_count]
+    else:
+        mailbox = app.control.mailbox(connection)
+        mailbox.producer_pool = None  # the application's pool publishes to Postroom
+        running = [node for reply in mailbox.multi_call("ping", timeout=PING_TIMEOUT) for node in reply]
+    if running:
+        raise PostroomError(f"Celery's workers still run ({', '.join(running)}): stop them, then run this again")
+
+
+def _restore_unacknowledged(channel: Any) -> None:
+    """Requeues what killed workers have held, on Redis. It would otherwise wait for its visibility timeout."""
+    if hasattr(channel, "unacked_key"):
+        for tag in channel.client.zrange(channel.unacked_index_key, 0, -1):
+            channel.qos.restore_by_tag(tag)
+
+
+def _move_queue(app: Celery, connection: Any, queue: str, left: list[str]) -> Iterator[None]:
+    """Yields after each task. Adds what cannot be moved to ``left``."""
+    if connection.transport.driver_type == "amqp" and _declared(connection, queue) is None:
+        return
+    refused: list[tuple[Any, str]] = []
+    with connection.channel() as channel:
+        while (message := channel.basic_get(queue)) is not None:
+            message = channel.message_to_python(message)
+            if problem := _publish(app, queue, message):
+                refused.append((message, problem))  # held until the end, or it would come again at once
+            else:
+                message.ack()
+                yield
+        for message, _ in refused:
+            message.requeue()
+    if refused:
+        left.append(f"{counted(len(refused), 'message')} in {queue}, the first because {refused[0][1]}")
+
+
+def _publish(app: Celery, queue: str, message: Any) -> str:
+    """Publishes a message of kombu's, or returns why it cannot be moved. Raises BrokerError."""
+    headers = {name: value for name, value in message.headers.items() if name != "compression"}  # it is decompressed
+    if message.errors or "task" not in headers or "id" not in headers:
+        return "it is not a task in Celery's protocol 2"
+    properties = {name: value for name, value in message.properties.items() if name not in OF_THE_DELIVERY}
+    properties["delivery_info"] = {"exchange": "", "routing_key": queue}
+    fields = {
+        "body": message.body,
+        "content-type": message.content_type,
+        "content-encoding": message.content_encoding,
+    }
+    try:
+        publish_task(app, queue, {**fields, "headers": headers, "properties": properties}, outbox=False)
+    except BrokerError:
+        raise
+    except (PostroomError, TypeError, ValueError) as error:
+        return str(error)
+    return ""
+
+
+def _in_delay_queues(connection: Any) -> int:
+    if connection.transport.driver_type != "amqp" or _declared(connection, "celery_delayed_0") is None:
+        return 0
+    levels = (_declared(connection, f"celery_delayed_{level}") for level in range(DELAY_LEVELS))
+    return sum(each.message_count for each in levels if each is not None)
+
+
+def _declared(connection: Any, queue: str) -> Any:
+    """Returns RabbitMQ's counts for a queue, or None if it does not exist."""
+    with connection.channel() as channel:
+        try:
+            return channel.queue_declare(queue, passive=True)
+        except NotFound:
+            return None

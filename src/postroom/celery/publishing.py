@@ -1,0 +1,75 @@
+"""Publishes a task's message as an event, and decides whether it is part of the open transaction."""
+
+import inspect
+import sys
+import time
+from collections.abc import Mapping
+from functools import cache
+from types import FrameType
+from typing import Any
+
+from celery import Celery, _state
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+
+from postroom.publish.publish import headers_of, message_of, seconds_of
+from postroom.runtime.runtime import current
+from postroom.wire.headers import MAX_NAME_LENGTH
+
+from . import transactions
+from .application import find
+from .message import pack
+from .queues import queue_of
+
+
+def publishing_app() -> Celery:
+    """Returns the application that the settings name, or else Celery's current one. Kombu knows of neither."""
+    name = current().configuration.celery()
+    return _state.get_current_app() if name is None else _find(name)
+
+
+_find = cache(find)
+
+
+def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bool = True) -> None:
+    """Publishes a message of kombu's to the Celery queue ``queue``. Raises as ``queue_json_publish``, but like
+    Celery it blocks a running event loop instead of refusing it."""
+    headers, properties, declared = message["headers"], message["properties"], queue_of(queue)
+    payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
+    urgent = False
+    ours = headers_of(declared, None, urgent=urgent, event_name=headers["task"][:MAX_NAME_LENGTH])
+    event = message_of(declared, payload, str(headers["id"]), ours)
+    eta = headers.get("eta")
+    delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
+    joins = outbox and current().database is not None and _joins(app, headers, properties)
+    transactions.send_task(declared.name, event, seconds_of(declared, delay), joins)
+
+
+def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:
+    """Returns whether the task is part of the open transaction. ``outbox=False``, as an option of the call or of the
+    task, is the way out."""
+    running = _state.get_current_worker_task()
+    if running is not None and (_continues(running.request, headers) or _tracer_publishes(running)):
+        return False
+    wanted = properties.get("outbox")
+    return bool(getattr(app.tasks.get(headers["task"]), "outbox", True) if wanted is None else wanted)
+
+
+def _continues(request: Any, headers: Mapping[str, Any]) -> bool:
+    """Returns whether ``retry()`` or ``replace()`` publishes. They raise next, which rolls a transaction back."""
+    nesting = headers.get("replaced_task_nesting") or 0
+    return bool(headers["id"] == request.id or nesting > (getattr(request, "replaced_task_nesting", 0) or 0))
+
+
+def _tracer_publishes(task: Any) -> bool:
+    """Returns whether Celery's tracer publishes outside the task's own code, as it does for the rest of a chain and
+    for error callbacks. These must not be lost with a session that the task has left open."""
+    inside = {getattr(each, "__code__", None) for each in (task.run, inspect.unwrap(task.run))}
+    traced = False
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        code = frame.f_code
+        if code in inside or code.co_flags & inspect.CO_COROUTINE:
+            return False
+        traced = traced or code.co_name == "trace_task"
+        frame = frame.f_back
+    return traced

@@ -1,0 +1,177 @@
+"""Revokes tasks as Celery does: every executor remembers what is revoked, and drops such a task when it arrives.
+
+Deleting the event would not do. The later tasks of a chain have no event yet, stamps are in the payload, and a chord
+must learn that one of its tasks will not run. So revocations are entries of a stream that executors follow.
+"""
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+from celery import Celery, signals
+from celery.app.task import Context
+from kombu.serialization import prepare_accept_content
+from kombu.utils.functional import maybe_list
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, Cancelling
+from postroom.consumer.shared_log import read_record
+from postroom.errors import BrokerError
+from postroom.queues.signals import Drop
+from postroom.runtime.attempt import Attempt
+from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.runtime import Runtime, broker, current, publish_timeout
+from postroom.settings import CELERY_PREFIX
+from postroom.threads import start
+from postroom.wire.message import Message, new_id
+
+from .message import TaskMessage, body_of, headers_of
+
+log = logging.getLogger("postroom")
+
+STREAM: Final = "celery-revoked.stream"
+REMEMBERED_FOR: Final = 86400.0
+MAX_REMEMBERED: Final = 100_000  # ids and stamps
+CATCH_UP_TIMEOUT: Final = 10.0  # seconds that an executor's first task waits for the earlier revocations
+RETRY_INTERVAL: Final = 2.0
+
+Key = str | tuple[str, str]
+"""A task's id, or the name of a stamped header with one of its values."""
+
+
+class Revocation(Struct, omit_defaults=True):
+    """An entry of the stream. With ``terminate``, the tasks are stopped if they run."""
+
+    keys: list[Key]
+    terminate: bool = False
+
+
+def revoke(keys: list[Key], terminate: bool) -> None:
+    """Tells all executors, also those that start later. Raises PublishError."""
+    revocation = Revocation(keys, terminate)
+    if broker().other_processes:
+        message = Message(new_id(), msgspec.json.encode(revocation), {}, time.time())
+        broker().publish(STREAM, [message], 0, publish_timeout())
+    if not broker().other_processes or current() in _known:
+        _revoked().add(revocation, time.time())
+
+
+def stamp_keys(stamps: Mapping[str, Any]) -> list[Key]:
+    return [(header, str(value)) for header, values in stamps.items() for value in maybe_list(values) or ()]
+
+
+class Revocations(Extension):
+    """Drops the revoked tasks of ``app`` instead of running them."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        if not queue.startswith(CELERY_PREFIX):
+            return handler
+        revoked = _revoked()
+
+        def unless_revoked(attempt: Attempt) -> Any:
+            try:
+                revoked.running.add(attempt)  # first, so that no revocation falls between the check and the run
+                if revoked.has(attempt):
+                    self._announce(attempt.payload)
+                    raise Drop("it was revoked")
+                return handler(attempt)
+            finally:
+                revoked.running.discard(attempt)
+
+        return unless_revoked
+
+    def _announce(self, message: TaskMessage) -> None:
+        task = self._app.tasks.get(message.task)
+        if task is None:
+            return
+        args, kwargs, canvas = body_of(message, prepare_accept_content(self._app.conf.accept_content))
+        request = Context(headers_of(message), **canvas, args=args, kwargs=kwargs)
+        task.backend.mark_as_revoked(request.id, "revoked", request=request, store_result=not task.ignore_result)
+        signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=False)
+
+
+class _Revoked:
+    """The revocations that this process knows of, and the attempts that run in it."""
+
+    def __init__(self, source: Broker) -> None:
+        self.running: set[Attempt] = set()
+        self._broker = source
+        self._since: OrderedDict[Key, float] = OrderedDict()
+        self._has_stamps = False
+        self._caught_up = threading.Event()
+        if source.other_processes:
+            start(lambda: asyncio.run(self._follow()), "postroom-revocations")
+        else:
+            self._caught_up.set()
+
+    def has(self, attempt: Attempt) -> bool:
+        if not self._caught_up.is_set() and not self._caught_up.wait(CATCH_UP_TIMEOUT):
+            self._caught_up.set()
+            log.warning("the stream %s cannot be read: until it can, revoked tasks may run", STREAM)
+        if not self._since:
+            return False
+        oldest = time.time() - REMEMBERED_FOR
+        return any(self._since.get(key, 0.0) > oldest for key in self._keys(attempt))
+
+    def add(self, revocation: Revocation, published: float) -> None:
+        for key in revocation.keys:
+            self._has_stamps |= isinstance(key, tuple)
+            self._since[key] = published
+            self._since.move_to_end(key)
+        while len(self._since) > MAX_REMEMBERED:
+            self._since.popitem(last=False)
+
+    def _keys(self, attempt: Attempt) -> list[Key]:
+        stamps = headers_of(attempt.payload).get("stamps") if self._has_stamps else None
+        return [attempt.events[0].id, *stamp_keys(stamps or {})]
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                await self._read()
+            except BrokerError as error:
+                log.debug("the stream %s cannot be read: %s", STREAM, error)
+                await asyncio.sleep(RETRY_INTERVAL)
+
+    async def _read(self) -> None:
+        newest = self._broker.newest(STREAM)
+        if newest.message.published < time.time() - REMEMBERED_FOR + 60:
+            self._caught_up.set()
+        reader = self._broker.reader(STREAM, None, REMEMBERED_FOR)
+        try:
+            while True:
+                entries = await reader.read()
+                for entry in entries:
+                    if (revocation := read_record(entry, Revocation)) is not None:
+                        self.add(revocation, entry.message.published)
+                        if revocation.terminate and self._caught_up.is_set():
+                            self._terminate(set(revocation.keys))
+                if entries[-1].offset >= newest.offset:
+                    self._caught_up.set()
+        finally:
+            await reader.close()
+
+    def _terminate(self, keys: set[Key]) -> None:
+        for attempt in self.running.copy():
+            if not keys.isdisjoint(self._keys(attempt)):
+                self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id, Cancelling.ANY)
+
+
+_known: Final[WeakKeyDictionary[Runtime, _Revoked]] = WeakKeyDictionary()  # each test has a runtime of its own
+os.register_at_fork(after_in_child=_known.clear)
+
+
+def _revoked() -> _Revoked:
+    if current() not in _known:
+        _known[current()] = _Revoked(broker())
+    return _known[current()]

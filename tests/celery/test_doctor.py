@@ -1,0 +1,58 @@
+"""What ``doctor`` and a consumer's start say about a Celery application."""
+
+import pytest
+
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import ROOT
+
+from .caller import calling
+from .published import record
+
+SOURCE = ROOT / "src"
+TROUBLED = """
+from celery import Celery, bootsteps
+from celery.worker.control import control_command
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+app = Celery(broker="redis://:secret@old", backend="cache+memory://")
+app.conf.update(worker_pool="gevent", worker_prefetch_multiplier=1, worker_send_task_events=True)
+app.conf.task_queues = [Queue("celery"), Broadcast("all"), Queue("odd", Exchange("odd", "headers"))]
+
+class Liveness(bootsteps.StartStopStep): ...
+app.steps["worker"].add(Liveness)
+
+@control_command()
+def reload_models(state): ...
+
+@app.task(Request="troubled:Request")
+def length(redis):
+    return redis.llen("celery")
+"""
+
+
+@pytest.fixture
+def caller(tmp_path):
+    with calling(tmp_path, f"sqlite:///{tmp_path}/postroom.db") as its:
+        yield its
+
+
+def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
+    record.apply_async(["a"], queue="first-named-here")
+    doctor = caller.command("doctor")
+    assert doctor.wait(PATIENCE) == 1
+    assert [line[:2] for line in caller.log(doctor).splitlines() if " celery: " in line] == ["ok"]
+    assert "process_queue -Q first-named-here" in caller.log(doctor)
+
+
+def test_what_cannot_work_is_reported(caller):
+    (caller.folder / "troubled.py").write_text(TROUBLED)
+    environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
+    doctor = caller.start("-m", "postroom", "doctor", **environment)
+    consumer = caller.start("-m", "postroom", "process_queue", "--queue", "celery.celery", **environment)
+    assert doctor.wait(PATIENCE) == 1
+    serious = ("broker_url is redis://", "Liveness", "reload_models", "custom Request", "greenlets", "queue all")
+    for words in (*serious, "type headers", "Flower", "from Redis", "worker_prefetch_multiplier"):
+        assert words in caller.log(doctor)
+    caller.until(lambda: all(words in caller.log(consumer) for words in serious))
+    assert "secret" not in caller.log()

@@ -1,0 +1,16 @@
+"""``delay()`` in the transactions of Django and SQLAlchemy, on the test queues. Each needs a process of its own."""
+
+import pytest
+
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+
+@pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
+def test_a_task_is_part_of_the_transaction(framework, tmp_path):
+    stage = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    try:
+        program = stage.start("-m", f"tests.celery.transactions_{framework}")
+        assert program.wait(PATIENCE) == 0, stage.log()
+    finally:
+        stage.end()

@@ -1,0 +1,104 @@
+"""A Django project in one file, which ``test_transactions.py`` runs. It ends with an error if an assertion fails."""
+
+import asyncio
+import os
+from contextlib import suppress
+
+import django
+import pytest
+from celery import Celery, chain
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+
+import postroom.celery  # noqa: F401 - registers postroom://
+from postroom.errors import PostroomError
+from postroom.testing.room import open_room
+
+
+class Router:
+    def allow_migrate(self, db, app_label, **hints):
+        return db == "default"
+
+
+FOLDER = os.environ["STAGE_FOLDER"]
+settings.configure(
+    INSTALLED_APPS=["postroom.django"],
+    DATABASES={
+        alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{FOLDER}/{alias}.db"}
+        for alias in ("default", "replica")
+    },
+    DATABASE_ROUTERS=[Router()],
+    POSTROOM={"CELERY": "__main__:app"},
+)
+app = Celery(
+    broker="postroom://", backend="postroom.celery.backend:Backend", task_cls="celery.contrib.django.task:DjangoTask"
+)
+ran = []
+
+
+@app.task
+def record(word):
+    ran.append(word)
+    return word
+
+
+@app.task(outbox=False)
+def report(word):
+    ran.append(word)
+
+
+@app.task(bind=True)
+def retrying(self):
+    with transaction.atomic():
+        record.delay(f"try {self.request.retries}")
+        if not self.request.retries:
+            raise self.retry(countdown=60)
+
+
+@app.task(bind=True)
+def replacing(self):
+    with transaction.atomic():
+        raise self.replace(chain(record.si("new 1"), record.si("new 2")))
+
+
+def drained():
+    room.drain()
+    words, ran[:] = list(ran), []
+    return words
+
+
+django.setup()
+call_command("migrate", verbosity=0)
+with open_room() as room:
+    with suppress(KeyError), transaction.atomic():
+        record.delay("rolled back")
+        record.delay_on_commit("rolled back too")
+        report.delay("task's way out")
+        record.apply_async(["call's way out"], outbox=False)
+        raise KeyError
+    assert drained() == ["task's way out", "call's way out"]
+
+    with transaction.atomic():
+        result = record.delay("committed")
+        record.delay_on_commit("on commit")
+        record.apply_async(["revoked"], countdown=7 * 86400).revoke()
+        with pytest.raises(PostroomError, match="when this transaction commits"):
+            result.get(timeout=5)
+    assert drained() == ["committed", "on commit"]
+    with transaction.atomic():
+        assert result.get(timeout=5) == "committed"
+
+    retrying.delay()
+    assert drained() == ["try 1"]
+    replacing.delay()
+    assert drained() == ["new 1", "new 2"]
+
+    with transaction.atomic(using="replica"):
+        record.delay("replica")
+
+    async def view():
+        record.delay("async")
+
+    asyncio.run(view())
+    assert drained() == ["replica", "async"]

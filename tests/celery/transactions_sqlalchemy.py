@@ -1,0 +1,51 @@
+"""An application with SQLAlchemy, which ``test_transactions.py`` runs. It ends with an error if an assertion fails."""
+
+import os
+
+import pytest
+from celery import Celery, chain
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+import postroom.celery
+import postroom.sqlalchemy
+from postroom.errors import PostroomError
+from postroom.testing.room import open_room
+
+engine = create_engine(f"sqlite:///{os.environ['STAGE_FOLDER']}/shop.db")
+session = scoped_session(sessionmaker(engine))
+postroom.configure(celery="__main__:app")
+postroom.sqlalchemy.bind(session)
+app = Celery(broker="postroom://", backend="postroom.celery.backend:Backend")
+ran = []
+
+
+@app.task
+def record(word):
+    ran.append(word)
+
+
+@app.task
+def careless(fails):
+    """Leaves changes in its session, which take the task that it has published with them."""
+    session.execute(text("INSERT INTO orders VALUES (1)"))
+    record.delay("never committed")
+    if fails:
+        raise KeyError
+
+
+with engine.begin() as connection:
+    connection.execute(text("CREATE TABLE orders (id INTEGER)"))
+with open_room() as room:
+    session.execute(text("INSERT INTO orders VALUES (1)"))
+    result = record.delay("rolled back")
+    with pytest.raises(PostroomError, match="when this transaction commits"):
+        result.get(timeout=5)
+    session.rollback()
+    record.delay("committed")
+    chain(careless.si(False), record.si("next")).delay()
+    careless.apply_async([True], link_error=record.si("errback"))
+    session.commit()
+    session.remove()
+    room.drain(raises=False)
+    assert sorted(ran) == ["committed", "errback", "next"], ran
