@@ -1,4 +1,4 @@
-"""An application with SQLAlchemy, which ``test_transactions.py`` runs. It ends with an error if an assertion fails."""
+"""A program with SQLAlchemy, which ``test_transactions.py`` runs. It ends with an error if an assertion fails."""
 
 import os
 

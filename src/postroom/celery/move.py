@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from amqp import NotFound
+from amqp import NotFound  # type: ignore[import-untyped]
 from celery import Celery
 from kombu.exceptions import OperationalError
 
