@@ -8,6 +8,7 @@ import django
 import pytest
 from celery import Celery, chain
 from django.conf import settings
+from django.core import checks
 from django.core.management import call_command
 from django.db import transaction
 
@@ -102,3 +103,8 @@ with open_room() as room:
 
     asyncio.run(view())
     assert drained() == ["replica", "async"]
+
+app.conf.worker_pool = "gevent"
+assert [each.id for each in checks.run_checks(include_deployment_checks=True) if "greenlets" in each.msg] == [
+    "postroom.W014"
+]
