@@ -43,7 +43,7 @@ class Pool:
         return executor
 
     def run(self, executor, queue, events, slots):
-        executor.run(queue.name, events, slots)
+        executor.send(executor.assign(queue.name, events, slots))
 
     def received(self, executor, work):
         self.allowed[executor, work.queue] = work.slots

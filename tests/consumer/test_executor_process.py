@@ -55,9 +55,9 @@ def test_an_event_keeps_its_place_however_many_pass_it(monkeypatch: pytest.Monke
         executor.spawn(Start("", {}, [], False))
         executor.serve([DECLARED], 1)
         slow, *others = [InFlightEvent(Delivery("q", Message(new_id(), b"", {}, 0.0), 0, None)) for _ in range(30)]
-        executor.run("q", [slow])
+        executor.assign("q", [slow])
         for event in others:
-            executor.run("q", [event])
+            executor.assign("q", [event])
             (place,) = (place for place, each in executor.events.items() if each is event)
             assert executor.take([place]) == [event]
         assert list(executor.events.values()) == [slow]
@@ -75,7 +75,7 @@ def test_an_event_that_is_held_back_does_not_start(monkeypatch: pytest.MonkeyPat
         executor.spawn(Start("", {}, [], False))
         executor.serve([DECLARED], 1)
         started, held = (InFlightEvent(Delivery("q", Message(new_id(), b"1", {}, 0.0), 0, tag)) for tag in (1, 2))
-        executor.run("q", [started, held])
+        executor.assign("q", [started, held])
         slot = Slot(executor._scoreboard)
         slot.arm(1)
         assert (executor.hold_back(started), executor.hold_back(held)) == (False, True)

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from postroom.errors import BrokerError
 from postroom.policy.report import InHand, WorkerReport, complete
+from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message
 from postroom.wire.reply import Reply
 
@@ -314,6 +315,15 @@ class Session(ABC):
         that, or if the connection was lost. Every broker must at least store the header ``SUSPECT`` of an event
         without a key; otherwise an event that kills its consumer is never buried."""
         return False
+
+    async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
+        """Records that these events of one queue are about to start, so that ``started`` finds them after a
+        redelivery. Returns False if the connection was lost."""
+        return all([await self.note(each, each.message.headers | {h.STARTED: True}) for each in deliveries])
+
+    async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        """Returns those of one queue's deliveries for which any session has called ``note_starts``."""
+        return [each for each in deliveries if h.STARTED in each.message.headers]
 
     @abstractmethod
     def give_back(self, deliveries: Sequence[Delivery]) -> None:

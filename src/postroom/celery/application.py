@@ -1,8 +1,5 @@
 """Finds the Celery application that the setting ``celery`` names, and assigns a worker to its queues."""
 
-import os
-import sys
-
 from celery import Celery
 from celery.app.utils import find_app
 
@@ -23,9 +20,8 @@ def load(name: str) -> None:
     if any(isinstance(each, CeleryExtension) for each in extensions.installed):
         return
     app = find(name)
-    extensions.install(
-        extension := CeleryExtension(app)
-    )  # first, because Celery runs Django's checks, which call this
+    extension = CeleryExtension(app)
+    extensions.install(extension)  # first, because Celery runs Django's checks, which call this function
     try:
         app.loader.import_default_modules()
         app.finalize(auto=True)
@@ -53,14 +49,3 @@ def find(name: str) -> Celery:
     if not isinstance(app, Celery):
         raise SettingsError(f"the setting celery is {name!r}, which is no Celery application: {advice}")
     return app
-
-
-def apply_settings() -> None:
-    """Sets Django up if this process belongs to a project and has not done so, as ``celery call`` and scripts have
-    not. Without the project's settings, tasks would go to the default broker."""
-    if current().database is None and os.environ.get("DJANGO_SETTINGS_MODULE") and "django" in sys.modules:
-        import django
-        from django.apps import apps
-
-        if not apps.ready and not apps.loading:
-            django.setup()

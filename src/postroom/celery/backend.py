@@ -13,8 +13,8 @@ from postroom.extensions.results.results import IS_OWN, MAX_IDS_PER_STATEMENT, r
 from postroom.extensions.results.states import ResultState
 
 from . import result_rows as rows
-from .application import apply_settings
 from .chords import Chord
+from .django_setup import apply_settings
 from .result_rows import QUEUE
 from .transactions import waits_for_commit
 

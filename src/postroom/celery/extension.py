@@ -1,30 +1,81 @@
 """Attaches a Celery application to the consumer and its executors."""
 
-from celery import Celery
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
+from typing import TYPE_CHECKING
 
-from postroom.queues.assign import assign_queue
-from postroom.runtime.extension import Extension
+from celery import Celery
+from celery.utils.time import rate
+
+from postroom.queues.assign import AssignQueue
+from postroom.runtime.extension import ConsumerMoment, Extension, Prefork
 from postroom.runtime.runtime import current
 from postroom.settings import CELERY_PREFIX
+from postroom.wire.headers import MAX_NAME_LENGTH
 
+from . import beat
 from .message import TaskMessage
 from .queues import declared
 
+if TYPE_CHECKING:
+    from .lifecycle import Lifecycle
+    from .worker import TaskRunner
+
 
 class CeleryExtension(Extension):
-    """Assigns the worker of ``app`` to Celery's queues."""
+    """Assigns the worker of ``app`` to Celery's queues, and has them run as Celery's prefork worker would."""
 
     def __init__(self, app: Celery) -> None:
         self.app = app
+        self._lifecycle: Lifecycle | None = None  # only for a consumer of Celery's queues
 
     def declare(self, queue: str) -> None:
         if not queue.startswith(CELERY_PREFIX) or queue in current().registry.assignments:
             return
-        from .worker import TaskRunner
-
-        runner = TaskRunner(self.app)
 
         def run_task(message: TaskMessage) -> None:
-            runner.run(message)
+            self._runner.run(message)
 
-        assign_queue(declared(queue), timeout=None)(run_task)
+        kibibytes = self.app.conf.worker_max_memory_per_child
+        AssignQueue(
+            declared(queue),
+            timeout=None,
+            recycle_events=self.app.conf.worker_max_tasks_per_child or None,
+            recycle_memory=int(kibibytes * 1024) if kibibytes else None,
+        )._register(run_task, companions=beat.queues())
+
+    def prefork(self, queue: str) -> Prefork | None:
+        return self._prefork if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None
+
+    def before_serving(self, queues: Sequence[str]) -> bool:
+        if not (ours := [queue for queue in queues if queue.startswith(CELERY_PREFIX)]):
+            return False
+        from . import worker  # noqa: F401 - the forked executors share it
+        from .lifecycle import Lifecycle
+
+        self._lifecycle = Lifecycle(self.app)
+        return self._lifecycle.start(ours)
+
+    def around_serving(self, queues: Sequence[str]) -> AbstractContextManager[object]:
+        if self._lifecycle is None or not any(queue.startswith(CELERY_PREFIX) for queue in queues):
+            return nullcontext()
+        return self._lifecycle.process()
+
+    def on_consumer(self, moment: ConsumerMoment) -> None:
+        if self._lifecycle is not None:
+            self._lifecycle.announce(moment)
+
+    @cached_property
+    def _runner(self) -> "TaskRunner":
+        from .worker import TaskRunner
+
+        return TaskRunner(self.app)
+
+    @cached_property
+    def _prefork(self) -> Prefork:
+        conf = self.app.conf
+        tasks = {} if conf.worker_disable_rate_limits else self.app.tasks
+        rates = {name[:MAX_NAME_LENGTH]: rate(task.rate_limit) for name, task in tasks.items()}
+        processes = int(conf.worker_concurrency or 0) or None
+        return Prefork(processes, {name: 1 / each for name, each in rates.items() if each})

@@ -18,7 +18,7 @@ from postroom.wire.headers import MAX_NAME_LENGTH
 from . import transactions
 from .application import find
 from .message import pack
-from .queues import queue_of
+from .queues import is_urgent, queue_of
 
 
 def publishing_app() -> Celery:
@@ -35,7 +35,7 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     Celery it blocks a running event loop instead of refusing it."""
     headers, properties, declared = message["headers"], message["properties"], queue_of(queue)
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
-    urgent = False
+    urgent = is_urgent(app, properties.get("priority"))
     ours = headers_of(declared, None, urgent=urgent, event_name=headers["task"][:MAX_NAME_LENGTH])
     event = message_of(declared, payload, str(headers["id"]), ours)
     eta = headers.get("eta")

@@ -2,10 +2,12 @@
 
 import threading
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any, Final
 
 from celery import Celery
 from celery.app.routes import MapRoute
+from kombu.common import Broadcast
 
 from postroom.queues.discovery import celery_queue
 from postroom.queues.queue import Queue
@@ -16,6 +18,7 @@ from .message import TaskMessage
 
 MAX_RUNS: Final = 3
 """How often a task that is safe to repeat may lose its process."""
+MIDDLE_PRIORITY: Final = 5  # of Redis's 0 to 9
 
 _lock = threading.RLock()
 
@@ -34,7 +37,7 @@ def declared(name: str) -> Queue[TaskMessage]:
                 # Celery retries a task itself. After a crash the event is delivered once more than the task may run,
                 # so that the worker can store its failure.
                 most = MAX_RUNS + 1
-                Queue(name, TaskMessage, max_attempts=most, max_crashes=most, backoff=0, max_bytes=MAX_BODY_BYTES)
+                Queue(name, TaskMessage, max_attempts=most, max_crashes=most, backoff=1, max_bytes=MAX_BODY_BYTES)
     queue: Queue[TaskMessage] = queues[name]
     return queue
 
@@ -45,12 +48,34 @@ def names(app: Celery) -> list[str]:
     entries = (entry.get("options") or {} for entry in app.conf.beat_schedule.values())
     found = [
         app.conf.task_default_queue,
-        *app.amqp.queues,
+        *(name for name, queue in app.amqp.queues.items() if not isinstance(queue, Broadcast)),
         *_routed(app),
         *(getattr(task, "queue", None) for task in app.tasks.values()),
         *(options.get("queue") for options in entries),
     ]
-    return sorted({getattr(each, "name", each) for each in found if each})
+    broadcasts = {queue.alias for queue in app.amqp.queues.values() if isinstance(queue, Broadcast)}
+    return sorted({getattr(each, "name", each) for each in found if each} - broadcasts)
+
+
+def is_urgent(app: Celery, priority: int | None) -> bool:
+    """Returns whether a task with this priority overtakes others.
+
+    RabbitMQ runs high numbers first, but only in queues with a maximum priority. So without one the numbers were
+    meant for Redis, which runs low ones first. A priority is urgent if it is better than ``task_default_priority``.
+    Without that setting, these are all above 0 for RabbitMQ, and 1 to 4 for Redis: kombu makes 0 of no priority."""
+    usual, high_first = _priorities(app)
+    if priority is None:
+        return False
+    if high_first:
+        return priority > (usual or 0)
+    return 0 < priority < MIDDLE_PRIORITY if usual is None else priority < usual
+
+
+@cache
+def _priorities(app: Celery) -> tuple[int | None, bool]:
+    queues = app.amqp.queues.values()
+    has_maximum = any(each.max_priority or "x-max-priority" in (each.queue_arguments or ()) for each in queues)
+    return app.conf.task_default_priority, has_maximum or bool(app.conf.task_queue_max_priority)
 
 
 def _routed(app: Celery) -> Iterator[Any]:

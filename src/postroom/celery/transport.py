@@ -20,7 +20,7 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.queues.discovery import celery_queue
 from postroom.runtime.runtime import broker
 
-from .application import apply_settings
+from .django_setup import apply_settings
 from .publishing import publish_task, publishing_app
 
 PIDBOX: Final = ".pidbox"

@@ -1,16 +1,21 @@
 """Runs the workers of one or more queues until SIGTERM or Ctrl-C."""
 
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
+from postroom.queues.discovery import celery_queue
+from postroom.settings import DEFAULT_GRACE
+
 from .app_and_broker import application_for
 from .errors import UsageError
-from .input import add_grace, add_pool_size, address, pool_flags, seconds
+from .input import add_pool_size, address, pool_flags, seconds, up_to
 
 if TYPE_CHECKING:
     from postroom.consumer.choice import Choice
 
 KILL_AFTER = 8.0
+LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 
 def add_arguments(parser: Any) -> None:
@@ -18,8 +23,25 @@ def add_arguments(parser: Any) -> None:
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
+    which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
     add_pool_size(parser)
-    add_grace(parser)
+    parser.add_argument(
+        "-c", "--concurrency", dest="processes", metavar="N", type=up_to(256), help="Celery's name for --processes"
+    )
+    parser.add_argument(
+        "-l",
+        "--loglevel",
+        type=str.upper,
+        choices=LEVELS,
+        metavar="LEVEL",
+        help="of Celery's log; WARNING by default",
+    )
+    parser.add_argument(
+        "--grace",
+        metavar="SECONDS",
+        type=seconds,
+        help=f"time for running events to finish at shutdown; {DEFAULT_GRACE:g} by default, any for Celery's tasks",
+    )
     parser.add_argument(
         "--kill-after",
         metavar="SECONDS",
@@ -55,7 +77,13 @@ def run(args: Any) -> int:
             "--in-process runs one event at a time, in this process: leave out --processes and --threads"
         )
     app = application_for(args)
-    queues: Choice = "all" if args.all else "shared" if args.shared else list(args.queue)
+    queues: Choice = "all" if args.all else "shared" if args.shared else list(args.queue or ())
+    if args.queues is not None:
+        queues = [celery_queue(name.strip()) for name in args.queues.split(",") if name.strip()]
+        if not queues:
+            raise UsageError("-Q names no queue: write it as in -Q celery,mail")
+    if args.loglevel is not None:
+        os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way
     flags = {} if args.broker is None else {"broker": args.broker}
     from postroom.child_processes import hear_signals, restore_python_path
 
@@ -79,7 +107,8 @@ def run(args: Any) -> int:
     from postroom.consumer.consumer import Options, consume
     from postroom.consumer.pool_size import PoolSize, cores
 
-    kill_after = min(KILL_AFTER, args.grace) if args.kill_after is None else args.kill_after
+    grace = DEFAULT_GRACE if args.grace is None else args.grace
+    kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
     pool = PoolSize(args.processes or cores(), args.threads or 1) if sized else None
     options = Options(app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork)
     return asyncio.run(consume(options, _watch))

@@ -22,9 +22,12 @@ from postroom.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Sta
 from postroom.log_lines import LogStyle
 from postroom.policy.checks import Bounds
 from postroom.policy.retry import restart_delay
+from postroom.runtime.extension import ConsumerMoment
 from postroom.runtime.runtime import connect
+from postroom.settings import DEFAULT_GRACE
 from postroom.url import masked, without_login
 
+from .announcer import Announcer
 from .ask_broker_url import BrokerURL
 from .burial_hooks import BurialHooks
 from .choice import Choice, chosen, in_short
@@ -40,6 +43,7 @@ from .schedule_publisher import Schedules
 from .status import Status
 from .systemd import Systemd
 from .time_limits import compare_with_broker
+from .unserved import look_for_unserved
 from .watchdog import Watchdog
 
 log = logging.getLogger("postroom")
@@ -52,21 +56,26 @@ UPDATED: Final = (
 
 
 class Options(Struct, frozen=True):
-    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown, and
-    ``kill_after`` the seconds between the soft and the hard time limit. ``each`` prints a line for every event.
+    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown; with
+    None they get the default, and those of prefork queues any time. ``kill_after`` is the seconds between the soft
+    and the hard time limit. ``each`` prints a line for every event.
     ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
     is one. ``forks`` allows executors to be forked from a template."""
 
     app: str
     queues: Choice
     flags: dict[str, str]
-    grace: float
+    grace: float | None
     each: bool
     health: tuple[str, int] | None
     log: LogStyle
     kill_after: float
     pool: PoolSize | None
     forks: bool
+
+    @property
+    def usual_grace(self) -> float:
+        return DEFAULT_GRACE if self.grace is None else self.grace
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -88,8 +97,11 @@ async def consume(options: Options, watch: Watch) -> int:
         # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
         # ignore until the code is loaded.
         loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
-    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks)
-    executors = Executors(start, options.grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED))
+    named = options.queues if isinstance(options.queues, list) else []
+    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named)
+    executors = Executors(
+        start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
+    )
     try:
         # The first executor imports the application. Then we know where the broker is.
         importing = loop.create_task(_first_executor(executors, options.app))
@@ -151,6 +163,7 @@ class Consumer:
         )
         self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
         self._schedules = Schedules(self._broker)
+        self._announcer = Announcer(executors) if declared.announces else None
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
         self._status: Status = Status(deliveries.queues, executors, self._watchdog, own_name, declared.project)
@@ -182,21 +195,32 @@ class Consumer:
         for each in (self._watchdog, self._status, self._metrics):
             background.start(each.run())
         background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
+        if any(queue.prefork is not None for queue in self._served):
+            background.start(look_for_unserved(self._broker, self._deliveries.queues))
         if self._declared.alerts is not None:
             queues = {queue.name: Bounds(queue.burst, queue.steady) for queue in self._declared.queues}
             background.start(watch(self._broker, queues, self._declared.alerts))
         health = self._options.health
         endpoint = None if health is None else await serve(health, "/healthz", self._status.page)
         systemd.notify("READY=1")
+        self._announce("ready")
         background.start(systemd.beat(self._status.healthy))
         await self._stop.asked.wait()
         systemd.notify("STOPPING=1")
+        self._announce("stopping")
         self._status.stopping = True
         background.cancel()
         if endpoint is not None:
             endpoint.close()
         await self._drain()
+        self._announce("stopped")
+        if self._announcer is not None and not self._stop.at_once.is_set():
+            await self._announcer.finish()
         return 1 if self._stop.failed else 0
+
+    def _announce(self, moment: ConsumerMoment) -> None:
+        if self._announcer is not None:
+            self._announcer.announce(moment)
 
     def _choose(self, declared: Declared) -> list[QueueDeclaration]:
         """Returns the queues to serve after a reload. Raises PostroomError if the change needs a restart."""
@@ -224,10 +248,11 @@ class Consumer:
 
     async def _drain(self) -> None:
         """Unsubscribes, returns unstarted events to the broker, and gives running ones the grace period."""
-        running = len(self._running())
+        running, grace = len(self._running()), self._options.usual_grace
+        patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
         log.info(
             "stopping: %s",
-            f"{running} in hand {'has' if running == 1 else 'have'} up to {self._options.grace:g} s to finish"
+            f"{running} in hand {'has' if running == 1 else 'have'} {patience} to finish"
             if running
             else "nothing is in hand",
         )
@@ -240,9 +265,11 @@ class Consumer:
                 executor.end()
             else:
                 executor.kill()
-        deadline = time.monotonic() + self._options.grace
+        deadline = time.monotonic() + grace
         while self._executors.all and time.monotonic() < deadline and not self._stop.at_once.is_set():
             await asyncio.sleep(0.01)
+            if any(map(self._is_awaited, self._executors.all)):
+                deadline = time.monotonic() + grace
         unfinished = self._running()
         for executor in self._executors.all:
             executor.kill()
@@ -260,6 +287,11 @@ class Consumer:
             log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
         else:
             log.info("stopped")
+
+    def _is_awaited(self, executor: ExecutorProcess) -> bool:
+        """Returns whether the grace period has not begun, because the executor runs an event of a prefork queue."""
+        queues = (executor.queues[slot[0].delivery.queue] for slot in executor.running())
+        return self._options.grace is None and any(queue.prefork is not None for queue in queues)
 
     def _running(self) -> list[str]:
         """Returns the queue and id of each running event, for the log."""

@@ -9,6 +9,7 @@ from typing import Final
 from postroom.brokers.base import Answer, Broker, Cancel, Cancelling, Delivery, Question, StatusQuestion
 from postroom.errors import BrokerError
 from postroom.executor.protocol import QueueDeclaration
+from postroom.policy.blame import WITH_CONSUMER
 from postroom.policy.failures import Failures
 from postroom.policy.report import InHand, WorkerReport
 from postroom.policy.verdict import Moment, Reschedule
@@ -20,6 +21,7 @@ from .key_order import KeyOrder
 from .log import Log
 from .queue_state import QueueState
 from .settlement import OnBuried, Settlement, current_moment
+from .task_rates import TaskRates
 
 log = logging.getLogger("postroom")
 
@@ -51,6 +53,7 @@ class Deliveries:
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, on_buried, moment)
         self._executors = executors
         self._report = report
+        self._rates = TaskRates()
         self._fed: dict[str, QueueState] = {}  # queues that received events in this iteration of the loop
 
     # Prefetch: about one second of work
@@ -124,12 +127,19 @@ class Deliveries:
 
     def delivered(self, deliveries: list[Delivery]) -> None:
         queue = None
+        doubtful: dict[str, list[InFlightEvent]] = {}
         for delivery in deliveries:
             if queue is None or queue.name != delivery.queue:
                 queue = self.queues[delivery.queue]
                 queue.arrived = True
             event = self.in_flight.arrived(delivery)
-            if event.state is InFlightState.WAITING and queue.prefetch is None:
+            if (
+                queue.declaration.prefork is not None
+                and event.state is InFlightState.WAITING
+                and (delivery.returns or h.STARTED in delivery.message.headers)
+            ):
+                doubtful.setdefault(queue.name, []).append(event)
+            elif event.state is InFlightState.WAITING and queue.prefetch is None:
                 # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
                 # loop.
                 self.settlement.give_back([event])
@@ -142,6 +152,21 @@ class Deliveries:
                 self._turn(event)
             else:
                 self._new(event, queue)
+        for name, events in doubtful.items():
+            self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
+
+    async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
+        """Counts a crash for the returned events of a prefork queue that may have started. The others run."""
+        started = set(await self.session.started([event.delivery for event in events]))
+        for event in events:
+            if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
+                continue
+            if event.delivery in started:
+                self.settlement.crashed(event, WITH_CONSUMER)
+            elif queue.prefetch is None:
+                self.settlement.give_back([event])
+            else:
+                self._new(event, queue)
 
     def _turn(self, event: InFlightEvent) -> None:
         """Processes an event that no longer waits behind an earlier event of its key."""
@@ -150,7 +175,7 @@ class Deliveries:
         if event.state is InFlightState.SETTLED:
             self.settlement.resume(event)
         elif event.state is InFlightState.WAITING:
-            returned = delivery.returns or delivery.message.headers
+            returned = (delivery.returns or delivery.message.headers) and queue.declaration.prefork is None
             if not (returned and self._divert_suspect(event, queue)):
                 self._new(event, queue)
 
@@ -164,7 +189,7 @@ class Deliveries:
         # An ordered event is never replaced by a marked copy, which would lose its position.
         keeps_place = queue.order_of(event) is not None
         if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
-            self.settlement.crashed(event, "ended together with its consumer")
+            self.settlement.crashed(event, WITH_CONSUMER)
         elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
             queue.run_alone(event)
         elif often and not keeps_place:
@@ -180,6 +205,10 @@ class Deliveries:
         if len(event.delivery.message.body) > most:
             self.settlement.too_large(event, most)
             return
+        prefork = queue.declaration.prefork
+        if prefork is not None and prefork.intervals and (delay := self._too_early(event, prefork.intervals)):
+            self.settlement.postpone(event, delay)
+            return
         if queue.throttling is None or not queue.throttling.throttle.unique:
             queue.add(event)
         elif (other := queue.add_unique(event)) is not None:
@@ -187,6 +216,14 @@ class Deliveries:
         if not self._fed:
             asyncio.get_running_loop().call_soon(self._feed)
         self._fed[queue.name] = queue
+
+    def _too_early(self, event: InFlightEvent, intervals: dict[str, float]) -> float:
+        """Returns the seconds by which the rate for the event's name postpones it, or 0."""
+        headers = event.delivery.message.headers
+        name = h.text(headers, h.NAME)
+        if name not in intervals:
+            return 0.0
+        return self._rates.delay(name, intervals[name], h.PUT_OFF in headers, time.monotonic())
 
     def _feed(self) -> None:
         fed, self._fed = self._fed, {}

@@ -19,9 +19,10 @@ from postroom.executor.protocol import (
     Stacks,
     StartFailed,
     Unable,
+    Work,
 )
 from postroom.policy import prefetch
-from postroom.policy.blame import how_it_ended
+from postroom.policy.blame import OVERDUE, how_it_ended
 from postroom.policy.main_thread import wants_main_thread
 from postroom.policy.retry import restart_delay
 from postroom.policy.verdict import FailureKind
@@ -314,10 +315,26 @@ class ExecutorPool:
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
         """Sends events to the executor, and checks time limits until no executor of the pool has events."""
-        executor.run(queue.name, events, slots)
+        work = executor.assign(queue.name, events, slots)
+        if queue.declaration.prefork is None:
+            executor.send(work)
+        else:
+            for event in events:
+                event.noted = True
+            self._settlement.tasks.start(self._send_noted(executor, events, work))
         self._timers.at("check", CHECK_INTERVAL, self._check_executors)
         if queue.declaration.recycle_events is not None:
             self._recycle_if_due(executor, queue)
+
+    async def _send_noted(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work) -> None:
+        """Sends the events once the broker has recorded that they start."""
+        noted = executor.status is None and await self._settlement.note_starts(events)
+        if executor.status is not None:  # its events have been taken back
+            return
+        if noted and not executor.stopping:
+            executor.send(work)
+        else:
+            self._received(executor, GaveBack([item.place for item in work.items]))
 
     def _check_executors(self) -> None:
         if self._serving:
@@ -384,7 +401,8 @@ class ExecutorPool:
             self._end_replaced()
             return
         most = queue.declaration.recycle_events
-        spent = most is not None and executor.done.total() + executor.load[queue.name] >= most
+        load = executor.load[queue.name] if queue.declaration.prefork is None else len(executor.events)
+        spent = most is not None and executor.done.total() + load >= most
         if executor.alone:
             if spent and not executor.events:
                 executor.end()
@@ -402,7 +420,7 @@ class ExecutorPool:
                 executor.end()
 
     def _died(self, executor: ExecutorProcess, status: int) -> None:
-        how = "was killed at its hard time limit" if executor.overdue else how_it_ended(status)
+        how = OVERDUE if executor.overdue else how_it_ended(status)
         idle = executor.able and not executor.done and not executor.running()
         had = {self._deliveries.queues[event.delivery.queue] for event in executor.events.values()}
         for event in executor.take_finished():

@@ -158,11 +158,13 @@ class ExecutorProcess:
             return 0
         if queue.recycle_events is None:
             return places
+        if queue.prefork is not None:
+            return min(places, queue.recycle_events - self.done.total() - len(self.events))
         return min(places, queue.recycle_events - self.done[queue.name] - self.load[queue.name])
 
-    def run(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> None:
-        """Sends the executor events of one queue, which then runs ``slots`` of its events at a time. For a batch
-        worker they form one batch."""
+    def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
+        """Gives events of one queue their places, and returns the message that starts them. The executor then runs
+        ``slots`` of the queue's events at a time. For a batch worker they form one batch."""
         items = []
         place, taken = self._latest_place, self.events
         for event in events:
@@ -178,7 +180,7 @@ class ExecutorProcess:
         self._scoreboard.mark_all([item.place for item in items], SENT)
         self.load[queue] += len(items)
         self.slots[queue] = min(slots, self.load[queue])
-        self.send(Work(queue, items, self.slots[queue]))
+        return Work(queue, items, self.slots[queue])
 
     def take(self, places: Iterable[int]) -> list[InFlightEvent]:
         """Removes and returns the events at these places on the scoreboard."""
@@ -226,6 +228,7 @@ class ExecutorProcess:
                 queue = self.queues[event.delivery.queue]
                 usual, margin = self._time_limits(queue, event)
                 limit = self._scoreboard.limit(slot, since, usual)
+                margin = self._scoreboard.margin(slot, since, margin)
                 busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit, margin))
         return busy
 

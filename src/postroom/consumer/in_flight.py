@@ -68,6 +68,7 @@ class InFlightEvent(Struct, eq=False, gc=False):
     cancelled: Cancelled | None = None  # set if it was cancelled while an executor held it
     unique: UniqueKey | None = None  # its key in a queue with ``unique_by``
     progress: Progress | None = None
+    noted: bool = False  # the broker may have recorded its start
     void: bool = False  # its run began before the database was rewound, so the outcome does not count
     stop_at: float = math.inf  # unless it is redelivered, its executor is killed then, before its key moves on
 

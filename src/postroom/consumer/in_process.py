@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 
 from postroom.child_processes import handle_signal
 from postroom.executor.callers_loop import CallersLoop
-from postroom.executor.executor import declare, drain_unused_outbox
+from postroom.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
 from postroom.executor.protocol import Start
+from postroom.runtime.extension import ConsumerMoment
 from postroom.runtime.runtime import connect
 from postroom.runtime.worker_loop import current_loop
 
@@ -29,7 +30,9 @@ T = TypeVar("T")
 def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     """Consumes in this process until SIGTERM or SIGINT, and returns the exit status. ``prints`` writes a line to
     stdout for every consumed event. Raises PostroomError if the consumer cannot start."""
-    declared = declare(Start(app, flags, [], True))
+    named = queues if isinstance(queues, list) else []
+    declared = declare(Start(app, flags, [], True, queues=named))
+    before_serving(named)
     if declared.broker_warning:
         logging.getLogger("postroom").error("%s", declared.broker_warning)
     serving = chosen(declared, queues)
@@ -42,6 +45,7 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
         return workers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
     consumer = InlineConsumer(broker, loop, wait, log)
+    surrounding = around_serving([queue.name for queue in serving])
     for queue in serving:
         consumer.start(queue.name)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
@@ -51,9 +55,18 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
     schedules, metrics = Schedules(broker), MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
     writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
-    consumer.run()
+    _announce("ready")
+    with surrounding:
+        consumer.run()
+        _announce("stopping")
+    _announce("stopped")
     writing.cancel()
     wait(schedules.stop())
     wait(metrics.finish())
     workers_loop.close()
     return 0
+
+
+def _announce(moment: ConsumerMoment) -> None:
+    for error in announce(moment):
+        logging.getLogger("postroom").error("%s", error)

@@ -122,6 +122,10 @@ class InlineConsumer:
                     if events := self.take(queue):
                         for event in events:
                             event.state = InFlightState.RUNNING
+                        if queue.declaration.prefork is not None and not await self.settlement.note_starts(events):
+                            self.settlement.wait_again(events)
+                            self._loop.call_soon(self._changed.set)
+                            continue
                         for event in events:
                             if marked(event.delivery.message.headers):
                                 await self.settlement.note_alone(event)

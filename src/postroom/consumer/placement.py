@@ -14,14 +14,14 @@ from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
 from .executor_process import ExecutorProcess
 from .executors import Executors, Template, Updated
-from .pool_size import PoolSize
+from .pool_size import PoolSize, cores
 
 log = logging.getLogger("postroom")
 
 
 class Placement:
-    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, only small queues share a
-    pool. Each other queue gets its own, as does one whose worker needs the main thread.
+    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, small queues share one
+    pool, and prefork queues another. Each other queue gets its own, as does one whose worker needs the main thread.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
@@ -87,7 +87,7 @@ class Placement:
             add(group, size)
         # A single executor is not worth the memory of a template, until it has to be replaced.
         recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
-        if recycles or sum(size.processes for _, size in groups) > 1:
+        if recycles or declared.announces or sum(size.processes for _, size in groups) > 1:
             self._executors.make_template(first, declared, template)
         pools[0].start(first)
         for pool in pools[1:]:
@@ -97,6 +97,10 @@ class Placement:
     def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
         """Returns the queues and the size of each pool."""
         size, shared, groups = self._size, [], []
+        if size is None and (prefork := [queue for queue in queues if queue.prefork is not None]):
+            processes = max(queue.prefork.processes or cores() for queue in queues if queue.prefork is not None)
+            groups.append((prefork, PoolSize(processes, 1)))
+            queues = [queue for queue in queues if queue.prefork is None]
         for queue in queues:
             fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
             if fits and queue.name not in self._need_main_thread:

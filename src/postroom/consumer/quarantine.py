@@ -20,7 +20,7 @@ from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
-from postroom.policy.blame import blame
+from postroom.policy.blame import BY_CONSUMER, blame
 
 from .deliveries import Deliveries
 from .executor_process import ExecutorProcess
@@ -66,6 +66,12 @@ class Quarantine:
         if executor.alone:
             self.executor = None
         running = executor.running()
+        # The worker of a prefork queue decides itself whether an event that has started runs again.
+        lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].prefork is not None]
+        for event in lost:
+            innocent = event not in executor.overdue and (executor.killed or executor.overdue)
+            self._settlement.interrupted(event, BY_CONSUMER if innocent else how)
+        running = [slot for slot in running if slot[0] not in lost]
         if running:
             self.open()  # the events that were running will run again, alone
         if executor.stopping and not executor.overdue:
@@ -76,7 +82,11 @@ class Quarantine:
             self._settlement.crashed(event, how)
         fed = [queue for group in reversed(groups) for queue in self._settlement.wait_again(group, alone=True)]
         treated = {*guilty, *chain.from_iterable(groups)}
-        others = [event for event in executor.events.values() if event not in treated]
+        others = [
+            event
+            for event in executor.events.values()
+            if event not in treated and event.state is not InFlightState.SETTLED
+        ]
         return fed + self._settlement.wait_again(others, executor.alone)
 
     def arrived(self, event: InFlightEvent) -> None:

@@ -82,6 +82,8 @@ class QueueState:
     @property
     def has_long_events(self) -> bool:
         """Whether the queue's events take long, or have a time limit above the default."""
+        if self.declaration.prefork is not None:  # it may use the whole pool, as it would in a prefork server
+            return False
         timeout = self.declaration.timeout
         long_limit = self._had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
         return long_limit or (self.tally.mean or 0.0) >= LONG_EVENT
@@ -255,7 +257,10 @@ class QueueState:
             return size if load <= ahead else 0
         if self.throttling is not None:  # what is sent ahead would count as running
             return slots - load
-        most = slots + prefetch.ahead(self.mean, slots)
+        ahead = prefetch.ahead(self.mean, slots)
+        if self.declaration.prefork is not None:
+            ahead = int(ahead * prefetch.PREFORK_SHARE)
+        most = slots + ahead
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 

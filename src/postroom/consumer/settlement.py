@@ -15,6 +15,7 @@ from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.base import Delivery, Session
 from postroom.executor.protocol import Done, Failed
 from postroom.policy import verdict as policy
+from postroom.policy.blame import REWOUND
 from postroom.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
 from postroom.wire import headers as h
 from postroom.wire.message import Headers
@@ -29,6 +30,7 @@ log = logging.getLogger("postroom")
 
 _HOST: Final = socket.gethostname()
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
+NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the ``on_buried`` hooks
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
@@ -92,7 +94,11 @@ class Settlement:
         """Returns the events whose outcome counts. The others run again."""
         if not self._in_flight.rewound:
             return events
-        for queue in self.wait_again([event for event in events if event.void]):
+        void = [event for event in events if event.void]
+        for event in void:
+            if event.noted:
+                self.interrupted(event, REWOUND)
+        for queue in self.wait_again([event for event in void if event.state is not InFlightState.SETTLED]):
             asyncio.get_running_loop().call_soon(queue.feed)
         return [event for event in events if not event.void]
 
@@ -189,6 +195,18 @@ class Settlement:
             event, "Crashed", policy.after_crash(event.delivery.message, how, self.limits(event), self.moment())
         )
 
+    def interrupted(self, event: InFlightEvent, how: str) -> None:
+        """Counts a crash for an event of a prefork queue. Unless that settles the event, pass it to ``wait_again``:
+        its worker then learns of the crash at once, and not after all the events that wait in the broker."""
+        message = event.delivery.message
+        crashes = h.number(message.headers, h.CRASHES) + 1
+        if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
+            self.crashed(event, how)
+            return
+        log.warning("%s was interrupted: its executor %s", name(event.delivery), how)
+        self._note_failure(event.delivery, f"a crash: its executor {how}")
+        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: f"its executor {how}"}
+
     def too_large(self, event: InFlightEvent, most: int) -> None:
         """Buries an event that exceeds its queue's ``max_bytes``."""
         self._without_outcome(event, "TooLarge", policy.too_large(event.delivery.message, most, self.moment()))
@@ -224,7 +242,9 @@ class Settlement:
             if order is not None:
                 order.withdrawn(event)
             suspected = self._queues[event.delivery.queue].is_suspected(event)
-            if order is None and (suspected or h.marked(event.delivery.message.headers)):
+            if event.noted:  # a copy has no record of a start
+                self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
+            elif order is None and (suspected or h.marked(event.delivery.message.headers)):
                 self.mark_suspect(event)
             else:
                 plain.append(event)
@@ -327,6 +347,15 @@ class Settlement:
         headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
         if await self._session.note(event.delivery, headers):
             event.delivery.message.headers = headers
+
+    async def note_starts(self, events: Sequence[InFlightEvent]) -> bool:
+        """Records at the broker that these events of one queue start. Returns False if they must not."""
+        if all(event.held for event in events) and await self._session.note_starts(
+            [each.delivery for each in events]
+        ):
+            return True
+        await asyncio.sleep(NOTE_RETRY_DELAY)
+        return False
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""

@@ -8,7 +8,7 @@ ordered or limited event is killed before another consumer can get the event's k
 import logging
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 from postroom.brokers.base import InHandLimit
@@ -22,11 +22,15 @@ from .log import Log, name
 _log = logging.getLogger("postroom")
 
 
-def compare_with_broker(queues: Iterable[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
+def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
     """Warns about queues whose events may run for longer than the broker allows."""
+    if limit is None:
+        return
+    if prefork := [queue.name for queue in queues if queue.prefork is not None and queue.timeout is None]:
+        _log.warning("a task of %s may have no time limit, but %s", in_short(prefork), limit.advice)
     for queue in queues:
-        if limit is None:
-            return
+        if queue.name in prefork:
+            continue
         if queue.timeout is None:
             _log.warning("%s has no time limit, but %s", queue.name, limit.advice)
         elif queue.timeout + kill_after > limit.seconds:

@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from postroom.queues.signals import EventCancelled, TimeLimitReached
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
 from postroom.wire.event import Event, event_of, listening_to_done
@@ -148,7 +147,7 @@ def _attempt(slot: Slot, place: int, act: Callable[..., T], *arguments: Any) -> 
         fired = slot.disarm()
         if fired is not None and type(error) is type(fired) and error is not None:
             error.args = fired.args  # only a class can be raised in another thread
-    except (TimeLimitReached, EventCancelled) as late:
+    except BaseException as late:  # noqa: BLE001 - a worker may choose the exception of its time limit
         # Raised after the worker had ended, and before disarm.
         error = late
         slot.disarm()

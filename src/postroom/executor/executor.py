@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import chain
@@ -20,7 +20,8 @@ from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import discovery, exception_text, project, registry, unused_broker
 from postroom.queues.assign import Assignment
 from postroom.queues.worker import BatchWorker, Worker
-from postroom.runtime.extension import Extension
+from postroom.runtime.extension import ConsumerMoment, Extension
+from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current, override, settings
 from postroom.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.threads import patched_by_gevent
@@ -33,6 +34,7 @@ from .protocol import (
     READ_AT_ONCE,
     SOFT_LIMIT,
     STACKS,
+    Announce,
     CallHooks,
     Declared,
     Down,
@@ -72,6 +74,7 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     try:
         declared = declare(start)
         log.imported()
+        declared.announces = before_serving(start.queues)
         if start.forks:
             for extension in current().extensions.select(Extension.before_fork):
                 extension.before_fork()
@@ -195,6 +198,9 @@ def declare(start: Start) -> Declared:
     discovery.load(start.app)
     refuse_gevent()
     configured, extensions = settings(), current().extensions
+    for extension in extensions.select(Extension.declare):
+        for name in start.queues:
+            extension.declare(name)
     assignments = registry.assignments()
     for name, assignment in assignments.items():
         for extension in extensions.select(Extension.check, assignment.extensions):
@@ -213,6 +219,30 @@ def declare(start: Start) -> Declared:
     )
 
 
+def before_serving(named: Sequence[str]) -> bool:
+    """Calls the extensions' hook for the named queues, or else for all. Returns whether any wants announcements."""
+    queues = named or list(registry.assignments())
+    wanted = [each.before_serving(queues) for each in current().extensions.select(Extension.before_serving)]
+    return any(wanted)
+
+
+def around_serving(queues: Sequence[str]) -> ExitStack:
+    """Enters what the extensions put around the work for these queues."""
+    extensions = current().extensions.select(Extension.around_serving)
+    return entered([partial(each.around_serving, queues) for each in extensions])
+
+
+def announce(moment: ConsumerMoment) -> list[str]:
+    """Calls the extensions' ``on_consumer``, and returns the tracebacks of those that raised."""
+    errors = []
+    for extension in current().extensions.select(Extension.on_consumer):
+        try:
+            extension.on_consumer(moment)
+        except Exception as error:  # noqa: BLE001 - the consumer logs it
+            errors.append(exception_text.of_start(error))
+    return errors
+
+
 def refuse_gevent() -> None:
     """Raises DeclarationError if gevent has patched Python's threads, because the executor would then hang."""
     if patched_by_gevent():
@@ -226,6 +256,7 @@ def refuse_gevent() -> None:
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
     """Returns the options of a queue and its worker, as they are sent to the consumer."""
     queue, options = assignment.queue, assignment.options
+    preforks = (extension.prefork(queue.name) for extension in current().extensions.select(Extension.prefork))
     return QueueDeclaration(
         **structs.asdict(options),
         name=queue.name,
@@ -238,6 +269,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         schedule=assignment.schedule,
         throttle=queue.throttle,
         companions=assignment.companions,
+        prefork=next(filter(None, preforks), None),
     )
 
 
@@ -260,8 +292,13 @@ def _started(
             errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
             channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
             continue
+        if isinstance(message, Announce):
+            channel.send(HooksDone(announce(message.moment)))
+            continue
         assert isinstance(message, Serve)
         try:
+            if not started:
+                stops.enter_context(around_serving(message.queues))
             lifespans.start()
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.of_start(error)))

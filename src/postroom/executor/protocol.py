@@ -20,6 +20,7 @@ from postroom.policy.verdict import FailedAttempt
 from postroom.queues.assign import Options, WorkerKind
 from postroom.queues.queue import Throttle
 from postroom.queues.schedule_times import Schedule
+from postroom.runtime.extension import ConsumerMoment, Prefork
 from postroom.url import masked
 from postroom.wire.event import Progress
 from postroom.wire.message import Message
@@ -32,7 +33,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 7
+PROTOCOL = 8
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -40,7 +41,8 @@ and ``StartFailed``."""
 
 class Start(Struct, tag=1, array_like=True):
     """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
-    consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``."""
+    consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
+    ``queues`` are those that the command names, if it names any."""
 
     app: str
     flags: dict[str, str]
@@ -49,6 +51,7 @@ class Start(Struct, tag=1, array_like=True):
     log: LogStyle = LogStyle()
     protocol: int = 1
     forks: bool = False
+    queues: list[str] = []
 
     def __repr__(self) -> str:
         return masked(super().__repr__())
@@ -67,6 +70,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     schedule: Schedule | None = None
     throttle: Throttle | None = None
     companions: tuple[str, ...] = ()
+    prefork: Prefork | None = None
 
 
 class Declared(Struct, tag=2, array_like=True):
@@ -74,7 +78,8 @@ class Declared(Struct, tag=2, array_like=True):
 
     An extension wants to know of a new dead letter if its queue is in ``on_buried``, if it has one of
     ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor. ``fork_obstacle`` says why the
-    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one."""
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. With
+    ``announces``, an extension wants every ``Announce``."""
 
     queues: list[QueueDeclaration]
     broker: str
@@ -87,6 +92,7 @@ class Declared(Struct, tag=2, array_like=True):
     on_buried_headers: list[str] = []
     fork_obstacle: str = ""
     broker_warning: str = ""
+    announces: bool = False
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -146,8 +152,14 @@ class CallHooks(Struct, tag=14, array_like=True):
     crashed: bool
 
 
+class Announce(Struct, tag=21, array_like=True):
+    """Down, to an executor that serves no queues: call the extensions' ``on_consumer``. It answers HooksDone."""
+
+    moment: ConsumerMoment
+
+
 class HooksDone(Struct, tag=15, array_like=True):
-    """Up: the ``on_buried`` functions have run. ``errors``: the tracebacks of those that raised."""
+    """Up: the hooks have run. ``errors``: the tracebacks of those that raised."""
 
     errors: list[str]
 
@@ -217,7 +229,7 @@ class Progressed(Struct, tag=18, array_like=True):
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
-Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork
+Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork | Announce
 Up = Declared | StartFailed | Unable | Ready | Done | Failed | GaveBack | HooksDone | Stacks | Progressed | Forked
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -296,14 +308,15 @@ class Scoreboard:
     state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
     unstarted never starts.
 
-    A slot has six numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
+    A slot has seven numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
     time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
-    the last two is followed by the start time for which it holds. The number of slots comes after the last one.
+    the last two is followed by the start time for which it holds. The seventh is the margin from the executor's
+    limit to the hard one, or negative for the usual margin. The number of slots comes after the last slot.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = 48 * slots + 8
+        states = 56 * slots + 8
         size = states + 2 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
@@ -342,37 +355,44 @@ class Scoreboard:
         self.states[place] = RUNNING
         now = time.monotonic()
         # In this order: the consumer may read in between, and must never find an event with a time before it.
-        self._times[6 * slot + 1] = now
-        self._places[6 * slot] = place
+        self._times[7 * slot + 1] = now
+        self._places[7 * slot] = place
         return now
 
-    def restart(self, slot: int, limit: float | None) -> None:
-        """Starts the time of the slot's event again. ``limit`` replaces its usual time limit."""
+    def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
+        """Starts the time of the slot's event again. ``limit`` replaces its usual time limit, and ``margin`` the
+        seconds from there to its hard limit."""
         now = time.monotonic()
         if limit is not None:
-            self._times[6 * slot + 2], self._times[6 * slot + 3] = limit, now
-        self._times[6 * slot + 1] = now
+            self._times[7 * slot + 6] = -1.0 if margin is None else margin
+            self._times[7 * slot + 2], self._times[7 * slot + 3] = limit, now
+        self._times[7 * slot + 1] = now
 
     def limit(self, slot: int, since: float, usual: float | None) -> float | None:
         """Returns the time limit of the event that started in this slot at the time ``since``."""
-        return self._times[6 * slot + 2] if self._times[6 * slot + 3] == since else usual
+        return self._times[7 * slot + 2] if self._times[7 * slot + 3] == since else usual
+
+    def margin(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the seconds from that time limit to the hard one."""
+        margin = self._times[7 * slot + 6]
+        return margin if self._times[7 * slot + 3] == since and margin >= 0 else usual
 
     def vacate(self, slot: int) -> None:
         """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
-        self._places[6 * slot] = 0
+        self._places[7 * slot] = 0
 
     def occupant(self, slot: int) -> tuple[int, float]:
         """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
-        return self._places[6 * slot], self._times[6 * slot + 1]
+        return self._places[7 * slot], self._times[7 * slot + 1]
 
     def interrupt(self, slot: int, since: float, reason: float) -> None:
         """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
         time limit that it has exceeded, or ``CANCELLED``."""
-        self._times[6 * slot + 4], self._times[6 * slot + 5] = reason, since
+        self._times[7 * slot + 4], self._times[7 * slot + 5] = reason, since
 
     def interruption(self, slot: int, since: float) -> float | None:
         """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
-        return self._times[6 * slot + 4] if self._times[6 * slot + 5] == since else None
+        return self._times[7 * slot + 4] if self._times[7 * slot + 5] == since else None
 
 
 def new_scoreboard_file() -> int:

@@ -8,7 +8,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
-from postroom.policy.prefetch import AHEAD_SECONDS
+from postroom.policy import prefetch
 
 from .failure import Recalled
 from .protocol import FINISHED, Done, GaveBack, Item, Scoreboard
@@ -16,7 +16,9 @@ from .runner import QueueRunner
 
 MAX_BUFFERED: Final = 100  # events that are reported in one message
 SLOW_EVENT: Final = 0.005  # seconds of run time from which an event is reported with its own time
-MAX_BUFFERED_SECONDS: Final = AHEAD_SECONDS / 2  # of run time; so the next events arrive before these have run out
+MAX_BUFFERED_SECONDS: Final = (
+    prefetch.AHEAD_SECONDS / 2
+)  # of run time; so the next events arrive before these have run out
 FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
 
 
@@ -44,6 +46,8 @@ class Report:
         self.runner = runner
         self.scoreboard = scoreboard
         self._send = send
+        # A success that the broker does not know of becomes a crash if the consumer is killed.
+        self._share = prefetch.PREFORK_SHARE if runner.is_prefork else 1.0
         self._lock = threading.Lock()
         self._places: list[int] = []
         self._seconds = 0.0
@@ -84,7 +88,11 @@ class Report:
                 self._places += places
                 self._seconds += seconds
             self._buffered_seconds += seconds
-            if idle or self._buffered_seconds >= MAX_BUFFERED_SECONDS or len(self._places) >= MAX_BUFFERED:
+            if (
+                idle
+                or self._buffered_seconds >= MAX_BUFFERED_SECONDS * self._share
+                or len(self._places) >= MAX_BUFFERED
+            ):
                 self._flush()
             elif self.waiting.empty():
                 self.waiting.put(None)

@@ -28,6 +28,7 @@ class Slot:
         self._lock = threading.RLock()
         self._armed = False
         self._fired: BaseException | None = None
+        self._error: type[BaseException] | None = TimeLimitReached
         self.interrupt: Callable[[], None] = self._interrupt_thread
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
         self._thread = threading.get_ident()
@@ -35,16 +36,22 @@ class Slot:
     def arm(self, place: int) -> None:
         """Marks the event as running on the calling thread, and starts its time limit. Raises Recalled."""
         self._thread = threading.get_ident()
-        self._fired = None
+        self._fired, self._error = None, TimeLimitReached
         self.started = self._scoreboard.occupy(self._slot, place)
         if self._scoreboard.recalled[place]:
             raise Recalled
         self._armed = True
 
-    def restart(self, limit: float | None = None) -> None:
-        """Starts the time limit again, with ``limit`` seconds instead of the usual ones."""
-        self._fired = None
-        self._scoreboard.restart(self._slot, limit)
+    def restart(
+        self,
+        limit: float | None = None,
+        margin: float | None = None,
+        error: type[BaseException] | None = TimeLimitReached,
+    ) -> None:
+        """Starts the time limit again, with ``limit`` seconds instead of the usual ones. At the limit, ``error`` is
+        raised in the worker unless it is None, and ``margin`` seconds later the executor is killed."""
+        self._fired, self._error = None, error
+        self._scoreboard.restart(self._slot, limit, margin)
 
     def disarm(self) -> BaseException | None:
         """Stops ``enforce`` from raising in the worker. Returns the exception that it has raised, if any."""
@@ -73,8 +80,8 @@ class Slot:
             reason = self._scoreboard.interruption(self._slot, since)
             if reason == CANCELLED:
                 self._fired = EventCancelled("somebody has cancelled this event")
-            elif self._fired is None and reason is not None:
-                self._fired = TimeLimitReached(f"over its limit of {reason:g} s")
+            elif self._fired is None and reason is not None and self._error is not None:
+                self._fired = self._error(f"over its limit of {reason:g} s")
             else:
                 return
             self.interrupt()

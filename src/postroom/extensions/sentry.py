@@ -31,9 +31,10 @@ class Sentry(Extension):
             yield
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
-        """Reports the error if the event is not retried: it has no attempt left, or it is a request."""
+        """Reports the error if the event is not retried: it has no attempt left, or it is a request. An error
+        with the attribute ``reported`` has reached Sentry through another integration."""
         sdk = _initialised_sdk()
-        if sdk is None:
+        if sdk is None or getattr(error, "reported", False) is True:
             return
         try:
             declared = registry.queue(queue)

@@ -1,9 +1,15 @@
 """Decides which event killed an executor."""
 
 from collections.abc import Hashable, Mapping, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 E = TypeVar("E", bound=Hashable)
+
+# These complete the sentence "its executor …".
+OVERDUE: Final = "was killed at its hard time limit"
+WITH_CONSUMER: Final = "ended together with its consumer"
+BY_CONSUMER: Final = "was stopped by its consumer"
+REWOUND: Final = "ran it before the database lost its latest writes"
 
 
 def blame(

@@ -8,6 +8,7 @@ from msgspec import Struct
 HELD_SECONDS = 1.0
 AHEAD_SECONDS = 0.05
 MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
+PREFORK_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
 MAX_HELD = 500
 MAX_AHEAD = 500
 HALF_LIFE = 15.0

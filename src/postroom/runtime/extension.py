@@ -17,7 +17,7 @@ Where several extensions surround something, the first one is the outermost. ``e
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 
@@ -59,6 +59,23 @@ class PlannedSchedule(Struct):
     problem: str = ""
 
 
+class Prefork(Struct, frozen=True):
+    """Asks a consumer to run a queue as a prefork server does, such as Celery's worker:
+
+    - All such queues share a pool of ``processes`` executors, or of one for each core, unless the command sizes it.
+    - ``recycle_events`` counts the events of all queues, and a shutdown waits for running events however long.
+    - The broker records each start. An event that may have started, and has no outcome, always gets the header
+      ``CRASHES``, so that its worker can decide whether to run it again. It is not quarantined.
+    - ``intervals`` has the seconds between two starts in this consumer, by the events' name.
+    """
+
+    processes: int | None = None
+    intervals: dict[str, float] = {}
+
+
+ConsumerMoment = Literal["ready", "stopping", "stopped"]
+
+
 class Extension:
     """The base class of extensions. One instance serves all queues and threads of a process."""
 
@@ -76,6 +93,25 @@ class Extension:
         return proceed()
 
     # In a process that runs workers
+
+    def declare(self, queue: str) -> None:
+        """Assigns a worker to a queue that the command names and that has none, if it belongs to this extension."""
+
+    def prefork(self, queue: str) -> Prefork | None:
+        """Returns how the queue is run, if it is run as by a prefork server."""
+        return None
+
+    def before_serving(self, queues: Sequence[str]) -> bool:
+        """Prepares a process that has imported the application for a consumer of these queues. Executors may then be
+        forked from it. Returns whether ``on_consumer`` must be called."""
+        return False
+
+    def around_serving(self, queues: Sequence[str]) -> AbstractContextManager[object]:
+        """Returns a context manager that surrounds the work of an executor for these queues."""
+        return nullcontext()
+
+    def on_consumer(self, moment: ConsumerMoment) -> None:
+        """Learns what the consumer does. It is called once for each moment, in a process that runs no workers."""
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the queue's worker cannot run in this application. Called after the import."""

@@ -25,6 +25,7 @@ FIRST_FAILED: Final = "postroom-first-failed"  # seconds since the epoch
 GENERATION: Final = "postroom-generation"  # how often it was rescheduled: distinguishes retry and redelivery
 PUT_OFF: Final = "postroom-put-off"  # how often its queue's limits have rescheduled it before it could start
 SUSPECT: Final = "postroom-suspect"  # it runs in isolation. A number: it has started, and may have crashed
+STARTED: Final = "postroom-started"  # True: this copy was about to start. A copy that replaces it lacks this
 HELD: Final = "postroom-held"  # seconds since the epoch: when its retries in place began
 NEWER_SINCE: Final = "postroom-newer-since"  # seconds since the epoch: since when it waits for newer code
 LAST_ERROR: Final = "postroom-last-error"  # one line: type and message of the latest failure
@@ -129,6 +130,7 @@ def rescheduled(headers: Mapping[str, Header], **changes: Header) -> Headers:
     """Returns the headers for a copy that replaces the event, with the next generation and with ``changes``. These
     are named like the constants above, as in ``attempts=2, last_error="…"``."""
     fresh = dict(headers)
+    fresh.pop(STARTED, None)
     fresh[GENERATION] = number(headers, GENERATION) + 1
     for name, value in changes.items():
         fresh[PREFIX + name.replace("_", "-")] = value

@@ -188,8 +188,10 @@ SELECT published, {NOW}, lane, id, $4, body FROM it
 BURY: Final = f"""{_MINE}
 INSERT INTO postroom.dead (published, queue, id, headers, body) SELECT published, $5, id, $4, body FROM it
 """  # noqa: S608
+# $2 lanes, $3 events
 NOTE: Final = f"""
-WITH {_ME} UPDATE postroom.events SET headers = $4 WHERE lane = $2 AND seq = $3 AND EXISTS (SELECT FROM me)
+WITH {_ME} UPDATE postroom.events SET headers = $4
+WHERE lane = ANY ($2::text[]) AND seq = ANY ($3::bigint[]) AND EXISTS (SELECT FROM me)
 """  # noqa: S608
 
 # $2 claim, $3 events of it that go back, $4 those that stay, $5 id of the claim for those that go back

@@ -105,7 +105,7 @@ class Change(Struct, eq=False):
 
     def outcome(self) -> bool | BrokerError:
         """Returns the error, or else whether the statement has changed a row. Call it after the turn."""
-        return self.error or (self.result is not None and self.result.rowcount == 1)
+        return self.error or (self.result is not None and self.result.rowcount > 0)
 
 
 class Turn:
@@ -165,8 +165,9 @@ class Turn:
     def bury(self, queue: str, seq: int, headers: Headers) -> Change:
         return self._move(claims.BURY, seq, (encoded(headers), queue))
 
-    def note(self, seq: int, headers: Headers) -> Change:
-        return self._change(claims.NOTE, (self._session, self._in_hand[seq].lane, seq, encoded(headers)))
+    def note(self, seqs: list[int], headers: Headers) -> Change:
+        lanes = list({self._in_hand[seq].lane for seq in seqs})
+        return self._change(claims.NOTE, (self._session, lanes, arrays.numbers(seqs), encoded(headers)))
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
         values = caller, identity, expires, encoded(reply.headers), reply.body

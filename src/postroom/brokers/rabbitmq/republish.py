@@ -122,6 +122,11 @@ class Republisher:
                 self._delays_declared = True
             return confirms
 
+    async def connection(self) -> Connection:
+        """Returns the connection, for the session's other publishes. Raises BrokerError."""
+        async with self._lock:
+            return await self._connected()
+
     async def _connected(self) -> Connection:
         if self._connection is None or not self._connection.alive:
             self._channels.clear()

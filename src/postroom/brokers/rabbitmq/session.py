@@ -22,6 +22,7 @@ from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
 from .republish import Republisher
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
+from .starts import StartNotes
 from .subscription import MAX_BACKOFF, TIMEOUT_ADVICE, Subscription, Tag, in_hand_limit
 from .suspects import SuspectNotes
 
@@ -54,6 +55,7 @@ class RabbitMQSession(Session):
         self._limited: set[str] = set()
         self._ordered: set[str] = set()
         self._notes = SuspectNotes(connect)
+        self._starts: dict[str, StartNotes] = {}
         self._cancelled = CancelledEvents(connect)
         self._closing = False
         self._logged: set[str] = set()  # warnings since the last reconnection
@@ -186,6 +188,20 @@ class RabbitMQSession(Session):
         if self._has_order_key(delivery) or not h.number(headers, h.SUSPECT):
             return False
         return delivery.tag.subscription.holds(delivery.tag) and await self._notes.write(delivery)
+
+    async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
+        return await self._starts_of(deliveries[0].queue).write(deliveries)
+
+    async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        """Also honours the header of an event that was moved here from another broker."""
+        noted = await self._starts_of(deliveries[0].queue).started(deliveries)
+        return [*noted, *await super().started(deliveries)]
+
+    def _starts_of(self, queue: str) -> StartNotes:
+        if queue not in self._starts:
+            self._starts[queue] = StartNotes(queue, self._republisher.connection, self._connect)
+            self._background.start(self._starts[queue].renew())
+        return self._starts[queue]
 
     def _without_cancelled(self, deliveries: list[Delivery]) -> list[Delivery]:
         """Deletes the events that were cancelled, and returns the others. An event that continues the work of another

@@ -143,9 +143,9 @@ class Turn:
             seq,
         )
 
-    def note(self, seq: int, headers: Headers) -> bool:
-        statement = f"UPDATE events SET headers = ? WHERE seq = ? AND {_MINE}"  # noqa: S608
-        return self._connection.execute(statement, (encoded(headers), seq, self._session)).rowcount == 1
+    def note(self, seqs: list[int], headers: Headers) -> bool:
+        statement = f"UPDATE events SET headers = ? WHERE seq IN (SELECT value FROM json_each(?)) AND {_MINE}"  # noqa: S608
+        return self._connection.execute(statement, (encoded(headers), str(seqs), self._session)).rowcount > 0
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> bool:
         self._replies.append((caller, identity, expires, reply))

@@ -37,8 +37,8 @@ class Turn(Protocol):
     def bury(self, queue: str, tag: int, headers: Headers) -> object:
         """Moves an event to the dead letters, with these headers."""
 
-    def note(self, tag: int, headers: Headers) -> object:
-        """Changes the headers of an event that the session keeps holding."""
+    def note(self, tags: list[int], headers: Headers) -> object:
+        """Changes the headers of events that the session keeps holding."""
 
     def reply(self, caller: str, identity: str, expires: float, reply: Reply) -> object:
         """Stores a reply for the caller of a request until ``expires``, in seconds since the epoch."""

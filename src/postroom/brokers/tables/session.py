@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from postroom.brokers.base import Delivery, Listener, Refused, Session
 from postroom.wire import headers as h
-from postroom.wire.message import Headers
+from postroom.wire.message import Header, Headers
 from postroom.wire.reply import Reply
 
 from .broker import TableBroker
@@ -82,8 +82,20 @@ class TableSession(Session):
 
     def note(self, delivery: Delivery, headers: Headers) -> Coroutine[Any, Any, bool]:
         """Queues the command at once, so that it precedes a ``give_back`` that follows before it is awaited."""
-        held = self._in_hand.get(delivery.tag) is delivery
-        answer = self._execute(lambda turn: turn.note(delivery.tag, headers)) if held else None
+        return self._note([delivery], headers)
+
+    async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
+        """Needs one statement for all events that have the same headers."""
+        alike: defaultdict[tuple[tuple[str, Header], ...], list[Delivery]] = defaultdict(list)
+        for delivery in deliveries:
+            alike[tuple(delivery.message.headers.items())].append(delivery)
+        notes = [self._note(its, {**dict(headers), h.STARTED: True}) for headers, its in alike.items()]
+        return all([await note for note in notes])
+
+    def _note(self, deliveries: Sequence[Delivery], headers: Headers) -> Coroutine[Any, Any, bool]:
+        held = all(self._in_hand.get(delivery.tag) is delivery for delivery in deliveries)
+        tags = [delivery.tag for delivery in deliveries]
+        answer = self._execute(lambda turn: turn.note(tags, headers)) if held else None
 
         async def noted() -> bool:
             return answer is not None and await answer is True

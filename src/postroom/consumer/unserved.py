@@ -1,0 +1,35 @@
+"""Warns about Celery's queues in which tasks wait for no consumer. A call of a task may name any queue."""
+
+import asyncio
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from postroom.brokers.base import Broker, Figures
+from postroom.errors import BrokerError
+from postroom.settings import CELERY_PREFIX
+
+log = logging.getLogger("postroom")
+
+FIRST_LOOK: Final = 3.0  # seconds, in which the consumers that start together can subscribe
+INTERVAL: Final = 60.0
+
+
+async def look_for_unserved(broker: Broker, served: Collection[str]) -> None:
+    """Looks once a minute until it is cancelled. RabbitMQ lists its queues only through its management API."""
+    warned: set[str] = set()
+    await asyncio.sleep(FIRST_LOOK)
+    while True:
+        with suppress(BrokerError):  # the session logs an outage
+            waiting = await asyncio.to_thread(_unserved, broker, set(served))
+            for name in sorted(waiting - warned):
+                log.warning("tasks wait in %s, which has no consumer: start process_queue --queue %s", name, name)
+            warned = waiting
+        await asyncio.sleep(INTERVAL)
+
+
+def _unserved(broker: Broker, served: set[str]) -> set[str]:
+    others = [name for name in broker.queues() if name.startswith(CELERY_PREFIX) and name not in served]
+    figures = broker.all_figures(others) if others else {}
+    return {name for name, its in figures.items() if isinstance(its, Figures) and its.ready and not its.consumers}

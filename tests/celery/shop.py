@@ -1,0 +1,130 @@
+"""A Celery project that knows nothing of Postroom, and its worker as a user runs it."""
+
+import json
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+from postroom.brokers.base import SweepAction
+from postroom.brokers.connect import connect
+from postroom.wire import headers as h
+from testbed.waiting import PATIENCE, eventually
+from tests.project import Project
+
+APP = """
+import asyncio, json, os, signal, sys, time
+from pathlib import Path
+from celery import Celery, chord, exceptions, signals
+
+app = Celery("tasks", broker="postroom://", backend="file://results")
+app.conf.task_default_queue = {queue!r}
+QUEUE = {queue!r}
+
+def record(*what):
+    with open("records", "a") as file:
+        file.write(json.dumps(what) + "\\n")
+
+def wait_for(name):
+    while not Path(name).exists():
+        time.sleep(0.01)
+
+@app.task
+def note(*what):
+    record(*what)
+
+"""
+
+
+class Shop:
+    """``queue`` is Celery's name of the default queue. Tasks call ``record``, and ``records`` returns that."""
+
+    def __init__(self, project: Project, source: str) -> None:
+        self.folder, self.broker, self.queue = project.folder, project.broker, project.invites
+        (self.folder / "tasks.py").write_text(APP.format(queue=self.queue) + dedent(source))
+        (self.folder / "results").mkdir()
+        (self.folder / "records").touch()
+        install_entry_points(self.folder)
+        self.environment = {**project.environment, "POSTROOM_APP": "", "POSTROOM_CELERY": "tasks:app"}
+
+    def python(self, source: str) -> Any:
+        """Runs a script that has all names of the tasks' module, and returns the JSON that it prints."""
+        output = self.run("-c", f"from tasks import *\n{dedent(source)}")
+        return json.loads(output) if output else None
+
+    def run(self, *words: str) -> str:
+        done = subprocess.run(
+            [sys.executable, *words], cwd=self.folder, env=self.environment, capture_output=True, timeout=PATIENCE
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout.decode()
+
+    @contextmanager
+    def worker(self, *options: str, command: tuple[str, ...] = ("-m", "postroom")) -> Iterator[subprocess.Popen]:
+        with (self.folder / "log").open("a") as log:
+            words = [sys.executable, *command, "process_queue", *(options or ["--all", "-c", "1"])]
+            process = subprocess.Popen(
+                words, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        self._worker = process
+        try:
+            yield process
+            if process.poll() is None:
+                process.terminate()
+                assert process.wait(PATIENCE) == 0, self.log()
+        finally:
+            process.kill()
+            process.wait()
+
+    def log(self) -> str:
+        return (self.folder / "log").read_text()
+
+    def records(self, kind: object = None) -> list[list[Any]]:
+        lines = (self.folder / "records").read_text().split("\n")[:-1]
+        found = [json.loads(line) for line in lines]
+        return found if kind is None else [each[1:] for each in found if each[0] == kind]
+
+    def until(self, true) -> None:
+        """Waits until something is so, as long as the worker lives."""
+
+        def so() -> bool:
+            assert self._worker.poll() is None or true(), self.log()
+            return true()
+
+        eventually(so, lambda: f"{self.records()}\n{self.log()}")
+
+    def dead(self) -> dict[str, str]:
+        """The reasons of the default queue's dead letters, by their ids."""
+        reasons = {}
+
+        def look(letter):
+            reasons[letter.id] = h.text(letter.headers, h.REASON)
+            return SweepAction.KEEP
+
+        with closing(connect(self.broker)) as broker:
+            broker.sweep_dead(f"celery.{self.queue}", look)
+        return reasons
+
+    def result(self, task_id: str) -> tuple[str, Any]:
+        """A task's state, and its result or the name of its exception."""
+        file = self.folder / "results" / f"celery-task-meta-{task_id}"
+        try:
+            stored = json.loads(file.read_text())
+        except (FileNotFoundError, ValueError):
+            return "PENDING", None
+        result = stored["result"]
+        return stored["status"], result.get("exc_type") if isinstance(result, dict) else result
+
+
+def install_entry_points(folder: Path) -> None:
+    """Gives programs in this folder the entry points of pyproject.toml, which an older installation may lack."""
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    (metadata := folder / "entry_points-0.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: entry-points\nVersion: 0\n")
+    groups = {name: project["entry-points"][name] for name in ("kombu.serializers", "celery.result_backends")}
+    text = "".join(f"[{name}]\npostroom = {its['postroom']}\n" for name, its in groups.items())
+    (metadata / "entry_points.txt").write_text(text)

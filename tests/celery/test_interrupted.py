@@ -1,0 +1,103 @@
+"""What becomes of tasks whose process dies."""
+
+from collections import Counter
+
+from testbed.waiting import PATIENCE
+from tests.celery.shop import Shop
+from tests.project import Project
+
+
+def test_a_task_that_kills_its_process_runs_again_only_if_it_may(project: Project) -> None:
+    shop = Shop(
+        project,
+        """
+        def die(self):
+            record("started", self.request.id)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        plain = app.task(die, name="plain", bind=True)
+        late = app.task(die, name="late", bind=True, acks_late=True)
+        safe = app.task(die, name="safe", bind=True, acks_late=True, reject_on_worker_lost=True)
+
+        @app.task
+        def errback(request, error, traceback):
+            record("errback", request.id, type(error).__name__)
+        """,
+    )
+    shop.python("""
+        for task in plain, late, safe:
+            task.apply_async(task_id=task.name, link_error=errback.s())
+        note.delay("other")
+    """)
+    names = ["late", "plain", "safe"]
+    with shop.worker():
+        shop.until(lambda: sorted(shop.dead()) == names and shop.records("other"))
+    assert Counter(name for (name,) in shop.records("started")) == {"plain": 1, "late": 1, "safe": 3}
+    assert sorted(shop.records("errback")) == [[name, "WorkerLostError"] for name in names]
+    assert shop.result("plain") == ("FAILURE", "WorkerLostError")
+
+
+BLOCKING = """
+def block(self):
+    record("started", self.request.id)
+    wait_for("open")
+    record("finished", self.request.id)
+
+plain = app.task(block, name="plain", bind=True)
+late = app.task(block, name="late", bind=True, acks_late=True)
+
+@app.task
+def slow(number):
+    time.sleep(0.06)  # so that several are prefetched, and none is sent ahead
+    record("slow", number)
+"""
+
+
+def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: Project) -> None:
+    shop = Shop(project, BLOCKING)
+    shop.python("""
+        [slow.delay(number) for number in range(6)]
+        [task.apply_async(task_id=task.name) for task in (plain, late)]
+        [slow.delay(number) for number in range(6, 16)]
+    """)
+    queue = f"celery.{shop.queue}"
+    with shop.worker("--all", "-c", "2") as worker:
+        shop.until(lambda: len(shop.records("started")) == 2 and project.look(queue).ready < 10)
+        worker.kill()
+        worker.wait()
+    (shop.folder / "open").touch()
+    with shop.worker("--all", "-c", "2"):
+        shop.until(lambda: shop.dead() and len(shop.records("slow")) == 16 and shop.records("finished"))
+    assert list(shop.dead()) == ["plain"]
+    assert shop.result("plain") == ("FAILURE", "WorkerLostError")
+    assert sorted(shop.records("started")) == [["late"], ["late"], ["plain"]]
+    assert sorted(shop.records("slow")) == [[number] for number in range(16)]
+
+
+def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project) -> None:
+    shop = Shop(project, BLOCKING)
+    shop.python("""
+        [note.delay("note", number) for number in range(50)]
+        plain.apply_async(task_id="plain")
+        [note.delay("note", number) for number in range(50, 100)]
+    """)
+    with shop.worker() as worker:
+        shop.until(lambda: shop.records("started"))
+        worker.terminate()
+        shop.until(lambda: "as long as it takes" in shop.log())
+        (shop.folder / "open").touch()
+        assert worker.wait(PATIENCE) == 0
+    assert shop.records("finished") == [["plain"]]
+    with shop.worker():
+        shop.until(lambda: len(shop.records("note")) == 100)
+    assert shop.dead() == {}
+
+
+def test_a_task_that_outlasts_a_given_grace_is_not_run_again(local: Project) -> None:
+    shop = Shop(local, BLOCKING)
+    shop.python('plain.apply_async(task_id="plain")')
+    with shop.worker("--all", "-c", "1", "--grace", "0"):
+        shop.until(shop.records)
+    with shop.worker():
+        shop.until(shop.dead)
+    assert shop.records() == [["started", "plain"]]

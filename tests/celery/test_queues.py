@@ -1,0 +1,42 @@
+import re
+
+import pytest
+from celery import Celery
+from kombu import Queue
+from kombu.common import Broadcast
+
+from postroom.celery.queues import is_urgent, names
+from postroom.queues.discovery import celery_queue
+
+
+def app_with(**settings) -> Celery:
+    app = Celery(set_as_current=False, fixups=[])
+    app.conf.update(settings)
+    return app
+
+
+def test_the_queues_of_settings_routes_and_tasks_are_found() -> None:
+    routes = [{"a.*": {"queue": "glob"}, "b": "plain"}, [(re.compile("c"), {"queue": "pattern"})], lambda *_: None]
+    app = app_with(task_routes=routes, task_queues=[Queue("listed"), Broadcast("everyone")])
+    app.task(queue="own", name="d", shared=False)(app_with)
+    assert set(names(app)) >= {"celery", "glob", "listed", "own", "pattern", "plain"}
+    assert not [name for name in names(app) if name == "everyone" or name.startswith("bcast")]
+
+
+def test_any_name_makes_a_queue() -> None:
+    made = [celery_queue(name) for name in ("mail", "mail:eu", "dead", "a.stream")]
+    assert made == ["celery.mail", "celery.mail-3a-eu", "celery.--dead", "celery.a-2e-stream"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "urgent"),
+    [
+        ({}, [1, 2, 3, 4]),
+        ({"task_default_priority": 3}, [0, 1, 2]),
+        ({"task_queue_max_priority": 9, "task_default_priority": 7}, [8, 9]),
+        ({"task_queues": [Queue("q", queue_arguments={"x-max-priority": 9})]}, list(range(1, 10))),
+    ],
+)
+def test_priorities_are_ordered_as_on_the_former_broker(settings: dict, urgent: list[int]) -> None:
+    app = app_with(**settings)
+    assert [priority for priority in range(10) if is_urgent(app, priority)] == urgent

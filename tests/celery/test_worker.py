@@ -1,0 +1,213 @@
+"""Celery's options, with a real consumer."""
+
+import pytest
+
+from tests.celery.shop import Shop
+from tests.project import Project
+
+
+def test_outcomes(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task
+        def fails():
+            if not Path("mended").exists():
+                raise ValueError("broken")
+            return 7
+
+        @app.task(throws=(KeyError,))
+        def expects():
+            raise KeyError
+
+        @app.task
+        def errback(request, error, traceback):
+            record("errback", request.id, repr(error))
+
+        @app.task(bind=True, autoretry_for=(OSError,), default_retry_delay=0)
+        def retries(self):
+            if self.request.retries < 2:
+                raise OSError
+            return self.request.retries
+
+        @app.task(bind=True, acks_late=True)
+        def rejects(self, requeue):
+            if not self.request.delivery_info["redelivered"]:
+                raise exceptions.Reject("no", requeue)
+            return "again"
+
+        @app.task
+        def ignores():
+            raise exceptions.Ignore
+
+        @app.task
+        def exits():
+            sys.exit(3)
+        """,
+    )
+    shop.python("""
+        fails.apply_async(task_id="fails", link_error=errback.s())
+        for task in expects, retries, ignores, exits:
+            task.apply_async(task_id=task.__name__)
+        rejects.apply_async([True], task_id="requeued")
+        rejects.apply_async([False], task_id="rejected")
+        note.apply_async(["ran"], task_id="expired", expires=0.001)
+        note.apply_async(["ran"], task_id="pickled", serializer="pickle")
+        app.send_task("unknown", task_id="unknown")
+    """)
+    expected = {
+        "fails": ("FAILURE", "ValueError"),
+        "expects": ("FAILURE", "KeyError"),
+        "retries": ("SUCCESS", 2),
+        "ignores": ("PENDING", None),
+        "exits": ("FAILURE", "WorkerLostError"),
+        "requeued": ("SUCCESS", "again"),
+        "rejected": ("FAILURE", "Reject"),
+        "expired": ("REVOKED", "TaskRevokedError"),
+        "pickled": ("FAILURE", "ContentDisallowed"),
+        "unknown": ("PENDING", None),
+    }
+    with shop.worker():
+        shop.until(lambda: {name: shop.result(name) for name in expected} == expected)
+        shop.until(lambda: shop.dead().keys() == {"fails", "exits", "rejected", "pickled"})
+        shop.until(lambda: "no task unknown is registered" in shop.log())
+        assert "ValueError: broken" in shop.dead()["fails"]
+        assert shop.records() == [["errback", "fails", "ValueError('broken')"]]
+        (shop.folder / "mended").touch()
+        shop.run("-m", "postroom", "dead", "requeue", f"celery.{shop.queue}", "fails")
+        shop.until(lambda: shop.result("fails") == ("SUCCESS", 7))
+
+
+def test_time_limits_that_only_the_worker_knows(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task(soft_time_limit=0.3)
+        def soft():
+            try:
+                time.sleep(600)
+            except exceptions.SoftTimeLimitExceeded:
+                return "caught"
+
+        @app.task(soft_time_limit=0.3)
+        async def soft_async():
+            try:
+                await asyncio.sleep(600)
+            except exceptions.SoftTimeLimitExceeded:
+                await asyncio.sleep(0)
+                return "caught"
+
+        @app.task(time_limit=0.3, acks_late=True)
+        def deaf():
+            record("deaf")
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            time.sleep(600)
+
+        @app.task(time_limit=600)
+        def stubborn():
+            while True:
+                try:
+                    time.sleep(600)
+                except exceptions.SoftTimeLimitExceeded:
+                    record("warned")
+        """,
+    )
+    shop.python("""
+        for name in "soft", "soft_async", "deaf":
+            app.send_task(f"tasks.{name}", task_id=name)
+        stubborn.apply_async(task_id="stubborn", soft_time_limit=0.2, time_limit=2)
+    """)
+    with shop.worker():
+        shop.until(lambda: shop.dead().keys() == {"deaf", "stubborn"})
+    assert shop.result("soft") == shop.result("soft_async") == ("SUCCESS", "caught")
+    assert shop.result("deaf") == shop.result("stubborn") == ("FAILURE", "TimeLimitExceeded")
+    assert sorted(shop.records()) == [["deaf"], ["warned"]]
+
+
+def test_async_tasks(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task
+        async def double(number):
+            await asyncio.sleep(0)
+            return 2 * number
+
+        @app.task(bind=True, autoretry_for=(OSError,), default_retry_delay=0)
+        async def patient(self):
+            record("loop", id(asyncio.get_running_loop()))
+            await asyncio.sleep(0)
+            if self.request.retries == 0:
+                raise self.retry()
+            if self.request.retries == 1:
+                raise OSError
+            return [self.request.id, await double(self.request.retries)]
+        """,
+    )
+    shop.python('(double.s(1) | note.s()).delay(); patient.apply_async(task_id="it")')
+    with shop.worker():
+        shop.until(lambda: shop.result("it") == ("SUCCESS", ["it", 4]) and [2] in shop.records())
+    assert len({loop for (loop,) in shop.records("loop")}) == 1
+
+
+def test_a_terminated_task_is_revoked(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task
+        def sleeps():
+            record("started")
+            time.sleep(600)
+
+        @signals.task_revoked.connect
+        def revoked(request, terminated, **_):
+            record("revoked", request.id, terminated)
+        """,
+    )
+    shop.python('sleeps.apply_async(task_id="it")')
+    with shop.worker():
+        shop.until(shop.records)
+        shop.python('app.control.revoke("it", terminate=True)')
+        shop.until(lambda: shop.records("revoked") == [["it", True]])
+    assert (shop.result("it")[0], shop.dead()) == ("REVOKED", {})
+
+
+def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task(rate_limit="1/h")
+        def limited():
+            record("limited")
+        """,
+    )
+    shop.python("[limited.delay() for _ in range(5)]; note.delay('other')")
+    with shop.worker("--all", "-c", "2"):
+        shop.until(lambda: shop.records("other") and shop.records("limited"))
+    assert len(shop.records("limited")) == 1
+    assert local.look(f"celery.{shop.queue}").delayed == 4
+
+
+@pytest.mark.parametrize("integration", [True, False])
+def test_sentry_reports_a_failure_once(local: Project, integration: bool) -> None:
+    shop = Shop(
+        local,
+        f"""
+        import sentry_sdk
+
+        class Recorder(sentry_sdk.transport.Transport):
+            def capture_envelope(self, envelope):
+                if event := envelope.get_event():
+                    record("sentry", event["exception"]["values"][-1]["type"])
+
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Recorder, auto_enabling_integrations={integration})
+
+        @app.task
+        def fails():
+            raise ValueError
+        """,
+    )
+    shop.python("fails.delay()")
+    with shop.worker():
+        shop.until(shop.dead)
+    assert shop.records("sentry") == [["ValueError"]]
