@@ -39,6 +39,7 @@ SOAKS = {
 }
 BENCHES = {
     "jobs": "compares real jobs with a plain loop and other systems (rows: orm, waiting, size, sqlalchemy)",
+    "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",
     "sqlite": "compares the SQLite broker with plain sqlite3 and Huey",
     "rabbitmq": "compares with a C client and other Python systems (rows: drains, peers, work, publish, latency)",
     "postgresql": "compares with bare statements and other Python systems, also beside an open transaction"

@@ -46,6 +46,15 @@ ROWS: dict[str, dict[str, tuple[str, str]]] = {
             for name in [system.split()[-1].lower()]
         },
     },
+    "celery": {
+        **{
+            f"{what}: {system}": (f"{row}/{system.lower()}/rate", PER_SECOND)
+            for row, what in (("empty", "empty tasks, in two processes"), ("orm", "the real job, one at a time"))
+            for system in ("Postroom", "Celery", "potatoq")
+        },
+        "memory for 14 queues on 4 processes: Postroom": ("size/postroom/mb", MEGABYTES),
+        "memory for 14 queues on 4 processes: Celery": ("size/celery/mb", MEGABYTES),
+    },
     "sqlite": {
         "publish, one by one": ("events_a_second/publish one", PER_SECOND),
         "publish, 100 at a time": ("events_a_second/publish 100", PER_SECOND),

@@ -104,9 +104,8 @@ def run(short: bool = False, row: str | None = None, peers: Collection[str] = tu
     return result
 
 
-def _orm(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
-    contenders = OURS | {name: PEERS[name] for name in peers}
-    sites = {name: stack.enter_context(closing(project.site(each))) for name, each in contenders.items()}
+def in_turn(sites: dict[str, Site], stack: ExitStack, short: bool) -> tuple[int, dict[str, Figures]]:
+    """Starts the workers, and gives each a backlog of orders in turn. Returns the rounds and the median rates."""
     for site in sites.values():
         stack.enter_context(site.at_work())
     rates = {name: site.ask("orders", WARM_UP, site.queues) for name, site in sites.items()}
@@ -116,7 +115,13 @@ def _orm(result: Result, project: Project, stack: ExitStack, peers: list[str], s
         rates[name] = sites[name].ask("orders", jobs, sites[name].queues)
         return {"rate": rates[name]}
 
-    done, found = rounds({name: partial(backlog, name) for name in sites}, 1 if short else ORM_ROUNDS, ORM_SECONDS)
+    return rounds({name: partial(backlog, name) for name in sites}, 1 if short else ORM_ROUNDS, ORM_SECONDS)
+
+
+def _orm(result: Result, project: Project, stack: ExitStack, peers: list[str], short: bool) -> None:
+    contenders = OURS | {name: PEERS[name] for name in peers}
+    sites = {name: stack.enter_context(closing(project.site(each))) for name, each in contenders.items()}
+    done, found = in_turn(sites, stack, short)
     result.note(orm={"rounds": done, **found})
     rate = {name: figures["rate"] for name, figures in found.items()}
     result.at_least("postroom_to_loop", rate["postroom"] / rate["loop"], 0.85)
@@ -181,9 +186,9 @@ def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], 
         )
     waiting = _postroom({f"queue{number}": ("aoccupy", {}) for number in range(ASYNC_QUEUES)}, "--processes 1")
     sites = {name: stack.enter_context(closing(project.site(each))) for name, each in contenders.items()}
-    measures = {name: partial(_footprint, project, site, PROCESSES) for name, site in sites.items()}
+    measures = {name: partial(footprint, project, site, PROCESSES) for name, site in sites.items()}
     done, found = rounds(measures, 1 if short else 3, 45)
-    found["async queues"] = rounded(_footprint(project, stack.enter_context(closing(project.site(waiting))), 1))
+    found["async queues"] = rounded(footprint(project, stack.enter_context(closing(project.site(waiting))), 1))
     result.note(size={"rounds": done, **found})
     result.at_most("processes_for_async_queues", found["async queues"]["processes"], 2)
     if "celery" in found:
@@ -191,7 +196,7 @@ def _size(result: Result, project: Project, stack: ExitStack, peers: list[str], 
         result.at_most("start_cpu_to_celery", found["postroom"]["cpu"] / found["celery"]["cpu"], 1)
 
 
-def _footprint(project: Project, site: Site, processes: int) -> Figures:
+def footprint(project: Project, site: Site, processes: int) -> Figures:
     """Starts a worker, and measures its whole process tree: the CPU seconds until so many processes have run a job
     that does not use the database, and the proportional set size after each has run jobs that do."""
     here = project.here

@@ -68,7 +68,7 @@ class Project:
         }
         settings = {"SYSTEM": contender.system, "QUEUES": {}, "DATABASES": {"default": database}}
         settings |= {"POSTROOM": {"BROKER": "database"}, **contender.settings}
-        if contender.system == "celery":
+        if contender.system == "celery" and "CELERY_BROKER_URL" not in settings:
             self._node = self._node or self._ending.enter_context(rabbit.RabbitNode())
             settings["CELERY_BROKER_URL"] = self._node.add_vhost(name)
         if "TASKS" in settings and self.django.startswith("5."):

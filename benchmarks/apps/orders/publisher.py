@@ -18,7 +18,7 @@ from django.db.models import Max, Min  # noqa: E402
 
 from benchmarks.apps.orders.client import aget, get  # noqa: E402
 from benchmarks.apps.orders.models import Order, work  # noqa: E402
-from benchmarks.apps.orders.tasks import send  # noqa: E402
+from benchmarks.apps.orders.tasks import empty, send  # noqa: E402
 
 LONGEST = 30.0
 
@@ -49,6 +49,13 @@ def publish(numbers: list[int], queues: list[str]) -> None:
     with transaction.atomic():
         for index, number in enumerate(numbers):
             send(queues[index % len(queues)], number)
+
+
+def backlog(tasks: int) -> None:
+    """Publishes empty tasks, of which the first and the last record their time."""
+    with transaction.atomic():
+        for number in range(tasks + 1):
+            empty.delay(number in (0, tasks))
 
 
 def in_threads(jobs: int, concurrency: int) -> None:

@@ -16,3 +16,5 @@ _own = json.loads(os.environ["ORDERS_SETTINGS"])
 DEBUG = False
 INSTALLED_APPS += ["benchmarks.apps.orders", *_own.pop("INSTALLED_APPS", ())]  # noqa: F405
 globals().update(_own)
+if "CELERY" in _own["POSTROOM"]:
+    import postroom.celery  # noqa: F401 - the peers' environment may be older than the entry point that does this

@@ -1,13 +1,21 @@
 """The tasks of the system that the setting ``SYSTEM`` names, and ``send(queue, number)``, which publishes a job."""
 
+import time
+
 import django
 from django.conf import settings
 
 from benchmarks.apps.orders import models
+from benchmarks.apps.record import record
 
 
 def job(pk: int) -> None:
     models.work(pk)
+
+
+def empty(marks: bool) -> None:
+    if marks:
+        record(str(time.monotonic()), "marks")
 
 
 if settings.SYSTEM == "postroom":
@@ -27,7 +35,7 @@ elif settings.SYSTEM == "tasks":
 elif settings.SYSTEM == "celery":
     from benchmarks.apps.orders.celery import app
 
-    job, occupy = app.task(job), app.task(models.occupy)
+    job, empty, occupy = app.task(job), app.task(empty), app.task(models.occupy)
 
     def send(queue: str, pk: int) -> None:
         if queue in settings.QUEUES:
@@ -38,7 +46,7 @@ elif settings.SYSTEM == "celery":
 elif settings.SYSTEM == "potatoq":
     from potatoq import shared_task
 
-    job = shared_task(job)
+    job, empty = shared_task(job), shared_task(empty)
 
     def send(queue: str, pk: int) -> None:
         job.delay(pk)
