@@ -6,10 +6,11 @@ from typing import Any, Final
 
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
+from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
 from postroom.errors import BrokerError, PostroomError
-from postroom.extensions.results.results import IS_OWN, MAX_IDS_PER_STATEMENT, results
+from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
 
 from . import result_rows as rows
@@ -48,7 +49,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         conf = self.app.conf
         self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
-        self.chord_retention: float | None = self.prepare_expires(conf.get("result_chord_expires"))
+        given = conf.get("result_chord_expires")
+        usual = self.expires and max(self.expires, DEFAULT_RETENTION)
+        self.chord_retention: float | None = usual if given is None else self.prepare_expires(given)
+        """Seconds for which a chord waits for its next task. By default it outlasts a backlog or a dead letter."""
         self._has_stored = False
 
     def as_uri(self, include_password: bool = False) -> str:
@@ -115,13 +119,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def wait_for_pending(self, result: Any, callback: Callback = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
-        _refuse_to_wait([result])
+        _refuse_to_wait(result)
         ((_, meta),) = self.get_many([result.id], **options)
         result._maybe_set_cache(meta)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(self, result: Any, *args: Any, **kwargs: Any) -> Iterator[tuple[str, Any]]:
-        _refuse_to_wait([result, *result.results])
+        _refuse_to_wait(result)
         yield from super().iter_native(result, *args, **kwargs)
 
     def get_many(
@@ -178,14 +182,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             Chord(self, request.group).count(request, state, result)
 
 
-def _refuse_to_wait(awaited: Iterable[Any]) -> None:
-    """Raises PostroomError if one of these results, or of their parents, waits for the caller's own commit."""
-    for result in awaited:
-        while result is not None:
-            if waits_for_commit(result.id):
-                raise PostroomError(
-                    f"the task {result.id} is published when this transaction commits, so its result cannot come "
-                    "before: wait after the commit, or call it with apply_async(..., outbox=False)"
-                )
-            _refuse_to_wait(getattr(result, "results", ()))
-            result = result.parent
+def _refuse_to_wait(awaited: Any) -> None:
+    """Raises PostroomError if this result, a member of it or a parent waits for the caller's own commit."""
+    unseen, seen = [awaited], set()
+    while unseen:
+        result = unseen.pop()
+        if result is None or id(result) in seen:  # the members of a group share their parent
+            continue
+        seen.add(id(result))
+        if isinstance(result, AsyncResult) and waits_for_commit(result.id):
+            raise PostroomError(
+                f"the task {result.id} is published when this transaction commits, so its result cannot come "
+                "before: wait after the commit, or call it with apply_async(..., outbox=False)"
+            )
+        unseen += [result.parent, *getattr(result, "results", ())]

@@ -21,9 +21,10 @@ from typing import Any, Final
 from celery import canvas, states
 from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
+from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
-from postroom.extensions.results.results import IS_OWN
+from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN
 
 from . import result_rows as rows
 from .message import TaskMessage, headers_of
@@ -33,8 +34,6 @@ log = logging.getLogger("postroom")
 
 HEADER: Final = "postroom_chord_body"
 """The header of a body's message. It has the id of the claim, and the token of this copy."""
-TOKEN_RETENTION: Final = 7 * 86400.0
-"""Seconds for which a second copy of a body is recognized."""
 
 _HEADER: Final = HEADER.encode()
 # The values of the column ``step``. A task's id follows the first two.
@@ -69,7 +68,7 @@ def is_duplicate(message: TaskMessage) -> bool:
         return False
     claim, token = headers[HEADER]
     event = rows.shortened(f"chord-body-{claim}-{headers['id']}")
-    if rows.insert(event, source=token, expires=rows.expiry(TOKEN_RETENTION)):
+    if rows.insert(event, source=token, expires=rows.expiry(DEFAULT_RETENTION)):
         return False
     return any(first != token for _, first in rows.select(_READ_OWN, QUEUE, event))
 
@@ -151,10 +150,11 @@ class Chord:
             body.delay(values)
         except Exception as error:
             log.exception("the chord %s has failed", self._id)
-            if not isinstance(error, ChordError):
-                cause, error = error, ChordError(f"Callback error: {error!r}")
-                error.__cause__ = cause
-            self._backend.chord_error_from_stack(body, error)
+            failure = error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")
+            failure.__cause__ = error.__cause__ if failure is error else error
+            self._backend.chord_error_from_stack(body, failure)
+            if isinstance(error, OperationalError):  # the task becomes a dead letter, and can be requeued
+                raise
             if outcome == _BODY:  # the claim stays open, for a header task that is requeued
                 return
         rows.change(_FINISH, b"", *self._key, outcome, 0)
