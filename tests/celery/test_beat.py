@@ -1,0 +1,92 @@
+"""``beat_schedule`` without ``celery beat``, and beside it."""
+
+import json
+
+import pytest
+
+from testbed.waiting import eventually
+
+from .without_redis import BROKERS, Site
+
+TICKS = """
+    @app.task(bind=True)
+    def tick(self, word):
+        request = self.request
+        sender = "postroom" if request.get("postroom_beat_entry") else "beat"
+        note(f"{word} {sender} {request.id} {request.delivery_info['routing_key']} {bool(request.expires)}")
+"""
+
+
+@pytest.mark.parametrize("site", BROKERS, indirect=True)
+def test_entries_run_once_with_their_options(site: Site) -> None:
+    site.write(f"""{TICKS}
+    app.conf.beat_schedule = {{"an entry": {{"task": "tasks.tick", "schedule": 0.3, "args": ["entry"]}}}}
+
+    @app.on_after_finalize.connect
+    def add(sender, **_):
+        sender.add_periodic_task(0.3, tick.s("added"), queue="reports", expires=600)
+    """)
+    site.consume("-Q", "celery", "-c", "1")
+    site.consume("-Q", "reports", "-c", "1")
+    eventually(lambda: all(sum(line.startswith(word) for line in site.notes()) > 3 for word in ("entry", "added")))
+    site.stop()
+    runs = [line.split() for line in site.notes()]
+    assert len({id for _, _, id, _, _ in runs}) == len(runs)  # an id stands for an entry and a time
+    options = {(word, *rest) for word, _, _, *rest in runs}
+    assert options == {
+        ("entry", "celery", "False"),
+        ("added", "reports", "True"),
+    }
+
+
+def test_a_crontab_has_celerys_meaning(site: Site) -> None:
+    site.write("""
+        from celery.schedules import crontab
+        app.conf.timezone = "Asia/Kolkata"
+        friday_13 = crontab(minute=0, hour=1, day_of_month=13, day_of_week="fri")
+        app.conf.beat_schedule = {"unlucky": {"task": "tasks.same", "schedule": friday_13}}
+    """)
+    found = site.client("""
+        import json
+        from datetime import UTC, datetime
+        from postroom.queues import discovery, registry
+        discovery.load_celery()
+        schedule = registry.assignment("celery-beat.unlucky").schedule
+        first = schedule.after(datetime(2027, 1, 1, tzinfo=UTC))
+        print(json.dumps([str(first), str(schedule.after(first))]))
+    """)
+    assert json.loads(found) == ["2027-08-12 19:30:00+00:00", "2028-10-12 19:30:00+00:00"]
+
+
+def test_a_beat_that_still_runs_adds_only_what_postroom_cannot_run(site: Site) -> None:
+    site.write(f"""{TICKS}
+    from celery.schedules import schedule
+
+    class Custom(schedule):
+        pass
+
+    app.conf.beat_schedule = {{
+        "plain": {{"task": "tasks.tick", "schedule": 0.3, "args": ("plain",)}},
+        "custom": {{"task": "tasks.tick", "schedule": Custom(0.3), "args": ("custom",)}},
+    }}
+    """)
+    site.consume()
+    site.start("celery", "-A", "tasks", "beat")
+    eventually(lambda: all(sum(line.startswith(word) for line in site.notes()) > 3 for word in ("plain", "custom")))
+    log = site.stop()
+    assert "Postroom does not run its entry 'custom'" in site.command("doctor")
+    assert {tuple(line.split()[:2]) for line in site.notes()} == {("plain", "postroom"), ("custom", "beat")}
+    assert "Postroom does not run its entry 'custom'" in log
+    assert "Postroom runs the entry 'plain' of beat_schedule itself" in log
+
+
+def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> None:
+    site.write(f"""{TICKS}
+    app.conf.beat_scheduler = "celery.beat:Scheduler"
+    app.conf.beat_schedule = {{"plain": {{"task": "tasks.tick", "schedule": 0.3, "args": ("plain",)}}}}
+    """)
+    site.consume()
+    site.start("celery", "-A", "tasks", "beat")
+    eventually(lambda: len(site.notes()) > 3)
+    assert "Postroom leaves all of its entries to `celery beat`" in site.stop()
+    assert {line.split()[1] for line in site.notes()} == {"beat"}

@@ -1,0 +1,96 @@
+"""A chord's body runs once, with the results of its header in order."""
+
+import pytest
+
+from testbed.waiting import eventually
+
+from .without_redis import BROKERS, Site
+
+
+@pytest.mark.parametrize("site", BROKERS, indirect=True)
+def test_header_tasks_that_end_together_and_arrive_twice(site: Site) -> None:
+    site.write()
+    site.client("""
+        body = noted.s()
+        body.freeze()
+        app.backend.set_chord_size("header", 30)
+        for index in reversed(range(30)):
+            for _ in range(2):
+                same.apply_async([index], task_id=f"t{index}", group_id="header", group_index=index, chord=body)
+    """)
+    site.consume("--all", "--processes", "2", "--threads", "4")
+    eventually(site.notes)
+    site.wait_until_empty()
+    site.stop()
+    assert site.notes() == [str(list(range(30)))]
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize("moment", ["before_task_publish", "after_task_publish"])
+def test_a_worker_is_killed_while_it_publishes_the_body(site: Site, moment: str, acks_late: bool) -> None:
+    site.write(f"""
+        same.acks_late = same.reject_on_worker_lost = {acks_late}
+
+        @signals.{moment}.connect
+        def die(sender, **_):
+            if sender == "tasks.noted" and first_time("killed"):
+                os.kill(os.getpid(), signal.SIGKILL)
+    """)
+    site.consume("--all", "--processes", "1")
+    assert site.client("print(chord([same.s(1), same.s(2)], noted.s())().get(PATIENCE))") == "[1, 2]"
+    site.wait_until_empty()
+    assert (site.folder / "killed").exists()
+    assert site.notes() == ["[1, 2]"]
+
+
+def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -> None:
+    site.write("""
+        @app.task
+        def fail_once():
+            if first_time("failed"):
+                raise KeyError("no such customer")
+            return 2
+    """)
+    site.consume()
+    error = site.client("""
+        result = chord([same.s(1), fail_once.s()], noted.s().on_error(noted.si("errback")))()
+        print(repr(result.get(PATIENCE, propagate=False, follow_parents=False)))
+    """)
+    assert error.startswith("ChordError")
+    assert "no such customer" in error
+    eventually(site.notes)
+    site.wait_until_empty()
+    said = site.command("dead", "requeue", "celery.celery", "--all", "--yes")
+    eventually(lambda: site.notes() == ["errback", "[1, 2]"], said)
+
+
+def test_nested_groups_and_added_tasks(site: Site) -> None:
+    site.write("""
+        @app.task(bind=True)
+        def add_one(self):
+            self.add_to_chord(same.s("added"))
+            return "first"
+    """)
+    site.consume()
+    site.client("""
+        nested = chord([same.s(1), chain(same.s(2), group(same.s(), same.s()))], same.s())
+        assert nested().get(PATIENCE) == [1, [2, 2]]
+        assert sorted(chord([add_one.s()], same.s())().get(PATIENCE)) == ["added", "first"]
+    """)
+
+
+def test_the_parts_are_counted_once_however_many_there_are(site: Site) -> None:
+    site.write()
+    site.client("""
+        from celery.app.task import Context
+        from postroom.runtime.runtime import broker
+        table, statements = type(broker().results), []
+        run = table.__call__
+        table.__call__ = lambda self, statement, *rest: statements.append(statement) or run(self, statement, *rest)
+        app.backend.set_chord_size("header", 50)
+        for index in range(50):
+            request = Context(id=f"t{index}", group="header", group_index=index, chord=same.s())
+            app.backend.mark_as_done(request.id, index, request)
+        assert sum("COUNT" in each for each in statements) == 1
+        assert len(statements) < 5 * 50
+    """)
