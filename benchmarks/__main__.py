@@ -35,6 +35,8 @@ SOAKS = {
     "push": "sends notifications through push services that fail at random, while the workers are killed",
     "error-flood": "reports thousands of errors a second from four processes, which make one mail",
     "wagtail": "installs Wagtail from PyPI: its tasks keep its indexes right, also if pages are deleted at once",
+    "celery": "downloads Celery's integration tests, and runs them with PostgreSQL as broker and result backend",
+    "celery-kills": "kills processes 30 times during 10,000 of Celery's tasks, on Postroom and on Celery's worker",
     "broker-away": "stops the broker for a minute while a web server publishes in transactions and two relays run",
 }
 BENCHES = {

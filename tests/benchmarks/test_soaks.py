@@ -14,7 +14,10 @@ pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 SOAKS = [case for case in ALL_SOAKS if case != "chaos"]  # see test_chaos.py
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
 ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in")]
-OF_RABBITMQ = [case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, "markdown-hostile")]
+OF_CELERY = ("celery", "celery-kills")
+OF_RABBITMQ = [
+    case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *OF_CELERY, "markdown-hostile")
+]
 ON_NODES_OF_THEIR_OWN = ("broker-restarts", "cluster-kill")
 
 
@@ -43,6 +46,10 @@ class TestOnPostgreSQL:
     @pytest.mark.parametrize("case", [*OF_ALL, *ON_SERVERS])
     def test_short_form_holds(self, case: str) -> None:
         holds(case, broker="postgresql")
+
+    @pytest.mark.parametrize("case", OF_CELERY)
+    def test_short_form_with_celery_holds(self, case: str) -> None:
+        holds(case)
 
 
 @pytest.mark.rabbitmq
