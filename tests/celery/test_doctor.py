@@ -10,7 +10,7 @@ from .published import record
 
 SOURCE = ROOT / "src"
 TROUBLED = """
-from celery import Celery, bootsteps
+from celery import Celery, bootsteps, signals
 from celery.worker.control import control_command
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -21,6 +21,9 @@ app.conf.task_queues = [Queue("celery"), Broadcast("all"), Queue("odd", Exchange
 
 class Liveness(bootsteps.StartStopStep): ...
 app.steps["worker"].add(Liveness)
+
+@signals.heartbeat_sent.connect
+def touch(**_): ...
 
 @control_command()
 def reload_models(state): ...
@@ -52,7 +55,7 @@ def test_what_cannot_work_is_reported(caller):
     consumer = caller.start("-m", "postroom", "process_queue", "--queue", "celery.celery", **environment)
     assert doctor.wait(PATIENCE) == 1
     serious = ("broker_url is redis://", "Liveness", "reload_models", "custom Request", "greenlets", "queue all")
-    for words in (*serious, "type headers", "Flower", "from Redis", "worker_prefetch_multiplier"):
+    for words in (*serious, "type headers", "heartbeat_sent", "Flower", "from Redis", "worker_prefetch_multiplier"):
         assert words in caller.log(doctor)
     caller.until(lambda: all(words in caller.log(consumer) for words in serious))
     assert "secret" not in caller.log()

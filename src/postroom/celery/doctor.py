@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from celery import Celery
+from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
 from celery.app.task import Task
 from kombu.common import Broadcast
@@ -37,7 +37,7 @@ WITHOUT_EFFECT: Final = {
     "the consumer replaces that part of Celery's worker": (
         *("worker_state_db", "worker_timer", "worker_timer_precision", "worker_lost_wait", "worker_pool_restarts"),
         *("worker_proc_alive_timeout", "worker_cancel_long_running_tasks_on_connection_loss"),
-        "worker_enable_remote_control",
+        *("worker_enable_remote_control", "worker_soft_shutdown_timeout"),
     ),
 }
 
@@ -97,6 +97,10 @@ def _worker(app: Celery) -> Iterator[Finding]:
     if commands := _control_commands():
         what = f"custom control commands are not carried out: {_some(commands)}"
         yield problem(ABOUT, what, "make each a task")
+    unsent = signals.heartbeat_sent, signals.task_unknown, signals.task_rejected
+    if names := [each.name for each in unsent if each.receivers]:
+        what = f"these signals have receivers, and are never sent: {_some(names)}"
+        yield problem(ABOUT, what, "use --health for a liveness probe, and on_buried for tasks that did not run")
     if _is_set(app, "worker_consumer"):
         yield problem(ABOUT, "the class in worker_consumer is not used", "move its work into signals, and remove it")
     if _is_set(app, "worker_autoscaler"):

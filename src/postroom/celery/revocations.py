@@ -15,8 +15,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import msgspec
-from celery import Celery, signals
-from celery.app.task import Context
+from celery import Celery
 from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
@@ -32,6 +31,7 @@ from postroom.settings import CELERY_PREFIX
 from postroom.threads import start
 from postroom.wire.message import Message, new_id
 
+from . import interrupted
 from .message import TaskMessage, body_of, headers_of
 
 log = logging.getLogger("postroom")
@@ -95,9 +95,7 @@ class Revocations(Extension):
         if task is None:
             return
         args, kwargs, canvas = body_of(message, prepare_accept_content(self._app.conf.accept_content))
-        request = Context(headers_of(message), **canvas, args=args, kwargs=kwargs)
-        task.backend.mark_as_revoked(request.id, "revoked", request=request, store_result=not task.ignore_result)
-        signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=False)
+        interrupted.revoke(task, {**headers_of(message), **canvas, "args": args, "kwargs": kwargs}, "revoked")
 
 
 class _Revoked:
