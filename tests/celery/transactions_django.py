@@ -63,6 +63,11 @@ def replacing(self):
         raise self.replace(chain(record.si("new 1"), record.si("new 2")))
 
 
+@app.task
+def failing():
+    raise KeyError
+
+
 def drained():
     room.drain()
     words, ran[:] = list(ran), []
@@ -89,6 +94,12 @@ with open_room() as room:
     assert drained() == ["committed", "on commit"]
     with transaction.atomic():
         assert result.get(timeout=5) == "committed"
+
+    record.apply_async(["elsewhere"], queue="first-named-here")
+    assert drained() == ["elsewhere"]
+    failing.delay()
+    with pytest.raises(KeyError):
+        room.drain()
 
     retrying.delay()
     assert drained() == ["try 1"]

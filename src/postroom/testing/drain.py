@@ -22,6 +22,8 @@ from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
 from postroom.queues.queue import SIGNALS_SUFFIX, Throttle
+from postroom.runtime.extension import Extension
+from postroom.runtime.runtime import current
 from postroom.runtime.worker_loop import current_loop
 
 from .drained import Drained
@@ -124,6 +126,8 @@ class Drain(InlineConsumer):
                     name = f"{queue.name} {event.delivery.message.id}"
                     error = NotConsumed(f"{name}: {outcome.error}\n{outcome.traceback}")
                 self._fail(error)
+            elif self._raises and getattr(error, "reported", False) and error is not None:
+                self._fail(error.__cause__ or error)  # a task of Celery's has raised, and is buried at once
         try:
             self._commit()
         except BaseException as error:  # noqa: BLE001 - it is raised when the event is settled
@@ -140,6 +144,9 @@ class Drain(InlineConsumer):
         super().settle(outcomes)
         if (existing := self.broker.queues()) != self._existing:
             self._existing = existing
+            for extension in current().extensions.select(Extension.declare):
+                for name in existing:
+                    extension.declare(name)
             assignments = [each for name, each in registry.assignments().items() if name in existing]
             self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
 
