@@ -143,7 +143,8 @@ def answer(app: Celery, command: Mapping[str, Any]) -> dict[str, Any]:
         stamps = arguments["headers"]
         stamps = stamps if isinstance(stamps, Mapping) else dict(each.split("=", 1) for each in stamps)
         revocations.revoke(revocations.stamp_keys(stamps), bool(arguments.get("terminate")))
-        reply = {"ok": f"headers {stamps} flagged as revoked"}
+        rest = "" if arguments.get("terminate") else ", but not terminated"
+        reply = {"ok": f"headers {stamps} flagged as revoked{rest}"}
     else:
         advice = INSTEAD.get(method, "postroom --help lists the commands that it has")
         reply = {"error": f"Postroom does not carry out Celery's control command {method}: {advice}"}
