@@ -47,7 +47,7 @@ def holds(broker, seed, parts):
             "ordered limited once plain shared_threads recycle timed kill_publisher kill_executor kill_consumer",
         ),
         (2723, "django flows one_thread undeclared kill_template kill_executor kill_consumer"),
-        (2897, "sqlalchemy once flows kill_executor"),
+        (2897, "sqlalchemy once batches flows kill_executor"),
     ],
 )
 def test_a_round_on_sqlite(seed, parts):
@@ -79,7 +79,7 @@ def test_a_seed_always_draws_the_same_plan():
 
 def test_every_workload_and_fault_is_drawn_and_some_rounds_have_no_fault():
     plans = [plan_of(seed, "postgresql") for seed in range(500)]
-    assert len({workload.queue for plan in plans for workload in plan.workloads}) == len(WORKLOADS)
+    assert len({workload.queue for plan in plans for workload in plan.workloads}) == len(WORKLOADS) + 1  # batches
     assert {step.fault for plan in plans for step in plan.steps} == set(FAULTS)
     assert not all(plan.steps for plan in plans)
     assert set().union(*map(parts_of, plans)) >= {"no_fork", "one_thread", "undeclared", "recycle", "hanging"}

@@ -166,6 +166,11 @@ class TestDuplicate:
     def test_a_short_freeze_or_a_graceful_stop_is_none(self, harm):
         assert self.twice().fault(harm, 21.5, 23).broken() == ["duplicate"]
 
+    @pytest.mark.parametrize(("outcome", "broken"), [("done", ["duplicate"]), ("killed", []), ("postponed", [])])
+    def test_an_event_of_a_batch_that_is_done_outlives_its_executor(self, outcome, broken):
+        story = Story(batch_size=4).publish("a", 20).run("a", 21, 22, outcome).run("a", 23)
+        assert story.fault(Harm.KILL_EXECUTOR, 22.1, nodes=[ONE], pid=EXECUTOR).broken() == broken
+
     def test_a_frozen_consumer_has_not_acknowledged_yet(self):
         assert self.twice().fault(Harm.STALL, 22, 39, [ONE]).fault(Harm.KILL, 40, nodes=[ONE]).broken() == []
 

@@ -108,8 +108,9 @@ class Alive(Entry):
 
 
 class Ended(Entry):
-    """``postponed``: it raised ``Retry``, which is no attempt. ``skipped``: ``once=True`` knew the event and did not
-    call the worker. ``aborted``: Postroom interrupted it. A run that reaches its soft time limit has ``failed``."""
+    """``postponed``: it raised ``Retry``, or failed in a batch with others, which is no attempt. ``skipped``:
+    ``once=True`` knew the event and did not call the worker. ``aborted``: Postroom interrupted it. A run that reaches
+    its soft time limit has ``failed``."""
 
     run: str
     outcome: Literal["done", "failed", "buried", "postponed", "skipped", "aborted"]

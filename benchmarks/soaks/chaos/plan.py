@@ -5,7 +5,7 @@ from random import Random
 from msgspec import Struct
 
 from .programs import FlowLoad, draw_load
-from .workloads import WORKLOADS, Workload, vary_execution
+from .workloads import WORKLOADS, Workload, batches, vary_execution
 
 FILE = "plan.json"
 FRAMEWORKS = ("django", "sqlalchemy", "async-sqlalchemy")
@@ -95,6 +95,8 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
     plan.unforked = [node for node in plan.consumers if chance.random() < 0.15]
     for workload in plan.workloads:
         vary_execution(workload, chance, all_fork=not plan.unforked)
+    if (of_batches := Random(f"{seed} batches")).random() < 0.3:  # it changes nothing else that a seed draws
+        plan.workloads.append(batches(of_batches))
     # A generator of its own, so that the rest of a plan is the same with each framework.
     plan.framework = framework or Random(f"{seed} framework 50").choice(("django", *FRAMEWORKS))
     if (plan.framework, plan.database) == ("async-sqlalchemy", "mariadb"):  # no async driver is installed

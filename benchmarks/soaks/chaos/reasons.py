@@ -174,8 +174,8 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     match fault.harm:
         case Harm.KILL:
             return run.at < fault.until + 1
-        case Harm.KILL_EXECUTOR:
-            return run.pid == fault.pid
+        case Harm.KILL_EXECUTOR:  # ``Event.done`` outlives it
+            return run.pid == fault.pid and not (event.workload.batch_size and run.outcome == "done")
         case Harm.STOP:  # its grace was over
             return run.outcome == "killed" and run.at < fault.until and fault.at < run.until + MARGIN
         case Harm.DISCONNECT | Harm.SILENCE | Harm.EXPIRE | Harm.REWIND:

@@ -21,6 +21,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     processes: int | None = 1
     prefetch: int | None = None
     recycle_events: int | None = None
+    batch_size: int | None = None  # its worker is a BatchWorker, which says which events are done
 
     # Publishers draw from these: the keys, how many events they publish together, and the seconds that one takes.
     keys: int = 1
@@ -106,6 +107,20 @@ def backlog(chance: Random) -> Workload:
         bulks=0.25,
         transactions=chance.choice((0, 0, 0.3)),
         urgent=0.8,
+    )
+
+
+def batches(chance: Random) -> Workload:
+    """A batch worker that works in a loop. Many of its batches fail halfway."""
+    return Workload(
+        queue="batches",
+        max_attempts=chance.choice((1, 3)),
+        batch_size=chance.choice((4, 16)),
+        processes=chance.choice((1, 1, 2)),
+        together=(2, 4, 8),
+        work=(0.0, 0.01, 0.05),
+        transactions=chance.choice((0, 0.5)),
+        failing=chance.choice((0, 0.15, 0.15)),
     )
 
 

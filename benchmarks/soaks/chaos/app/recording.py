@@ -13,8 +13,10 @@ class PlannedError(Exception):
 
 
 @contextlib.contextmanager
-def recording_the_end(run: str, was_called: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Records the outcome of the block as that of the run."""
+def recording_the_end(
+    run: str, was_called: Callable[[], bool] = lambda: True, is_attempt: bool = True
+) -> Iterator[None]:
+    """Records the outcome of the block as that of the run. A failure that is no attempt counts as postponed."""
     try:
         yield
     except BaseException as error:
@@ -25,6 +27,6 @@ def recording_the_end(run: str, was_called: Callable[[], bool] = lambda: True) -
             BaseException: "aborted",
         }
         outcome = next(outcome for kind, outcome in outcomes.items() if isinstance(error, kind))
-        write(Ended(time.monotonic(), run, outcome, repr(error)[:200]))
+        write(Ended(time.monotonic(), run, outcome if is_attempt else "postponed", repr(error)[:200]))
         raise
     write(Ended(time.monotonic(), run, "done" if was_called() else "skipped"))

@@ -9,7 +9,18 @@ from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 
 from benchmarks.soaks.chaos.history import Alive, Began, Trouble, result_of, write
-from postroom import Bury, Event, TimeLimitReached, Worker, around_consume, assign_queue, current_event, lifespan
+from postroom import (
+    BatchWorker,
+    Bury,
+    Event,
+    TimeLimitReached,
+    Worker,
+    around_consume,
+    assign_queue,
+    current_event,
+    current_events,
+    lifespan,
+)
 
 from . import flows  # noqa: F401 - it declares the flows
 from .database import database
@@ -37,7 +48,7 @@ if PLAN.framework == "async-sqlalchemy":
 @around_consume
 def recorded(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
     """Middleware also surrounds the transaction of ``once=True``, so it sees a commit that fails."""
-    if queue not in QUEUES:  # flows record their steps instead
+    if queue not in QUEUES or queue == "batches":  # flows record their steps instead, and batches their events
         yield
         return
     (event,) = events
@@ -54,7 +65,7 @@ def work(job: Job) -> str:
         with contextlib.suppress(TimeLimitReached) if job.stubborn else contextlib.nullcontext():
             time.sleep(min(left, 0.1))
             write(Alive(time.monotonic(), running.get()))
-    event = fail_as_planned(job)
+    event = fail_as_planned(job, current_event())
     database.check_session(event)
     database.add_effect(running.get(), event)
     return result_of(event)
@@ -67,14 +78,27 @@ class AsyncWork(Worker[Job]):
         called.set(True)
         await asyncio.sleep(job.work)
         write(Alive(time.monotonic(), running.get()))
-        event = fail_as_planned(job)
+        event = fail_as_planned(job, current_event())
         await database.add_effect_async(running.get(), event)
         return result_of(event)
 
 
-def fail_as_planned(job: Job) -> str:
+class BatchWork(BatchWorker[Job]):
+    """Records a run for each event that it reaches. A failure is an attempt only if the event is alone."""
+
+    def consume_batch(self, jobs: list[Job]) -> None:
+        for job, event in zip(jobs, current_events(), strict=True):
+            run = secrets.token_hex(6)
+            write(Began(time.monotonic(), event.id, run, NODE, os.getpid(), event.attempt))
+            with recording_the_end(run, is_attempt=len(jobs) == 1):
+                time.sleep(job.work)
+                write(Alive(time.monotonic(), run))
+                database.add_effect(run, fail_as_planned(job, event))
+                event.done()
+
+
+def fail_as_planned(job: Job, event: Event) -> str:
     """Returns the event's id if this attempt is to succeed."""
-    event = current_event()
     if not repaired(event.id).exists():
         if job.buries:
             raise Bury("as planned")
@@ -84,6 +108,11 @@ def fail_as_planned(job: Job) -> str:
 
 
 for workload in PLAN.workloads:
+    if workload.batch_size:
+        assign_queue(
+            QUEUES[workload.queue], processes=workload.processes, batch_size=workload.batch_size, batch_seconds=0.1
+        )(BatchWork)
+        continue
     assign_queue(
         QUEUES[workload.queue],
         concurrency=workload.concurrency,
