@@ -146,6 +146,39 @@ def test_an_app_can_override_process_queue(site: Site) -> None:
     assert ended.stdout == "its own\n", ended.stderr
 
 
+def test_zulips_command_lines_beside_a_process_queue_of_its_own(site: Site) -> None:
+    commands = site.data / "own" / "management" / "commands"
+    commands.mkdir(parents=True)
+    (commands / "process_queue.py").write_text("from django.core.management import BaseCommand as Command\n")
+    (site.data / "own" / "workers.py").write_text(
+        "from postroom import Worker, assign_queue\n"
+        "@assign_queue('a')\n@assign_queue('b')\nclass Own(Worker):\n"
+        "    def start(self): print('started', self.queue_name, self.worker_num, flush=True)\n"
+        "    def consume(self, event): ...\n"
+    )
+    (site.data / "own_first.py").write_text(
+        "INSTALLED_APPS = ['own', 'postroom.django']\nSECRET_KEY = 'x'\nPOSTROOM = {'BROKER': 'sqlite:///q.db'}\n"
+    )
+    site.env["DJANGO_SETTINGS_MODULE"] = "own_first"
+    assert (
+        " postroom process_queue --shared"
+        in site.python("-m", "django", "postroom", "deploy", "supervisor", cwd=site.data).stdout
+    )
+    log = site.data / "log"
+    for line, started in [
+        ("--queue_name=a --worker_num 2 --skip-checks", ["started a 2"]),
+        ("--multi_threaded a b", ["started a None", "started b None"]),
+    ]:
+        with site.running(
+            sys.executable, "-m", "django", "postroom", "process_queue", *line.split(), cwd=site.data
+        ) as consumer:
+            eventually(lambda: all(each in log.read_text() for each in started))  # noqa: B023
+            consumer.send_signal(signal.SIGUSR1)
+            assert consumer.wait(PATIENCE) == 0
+    ended = site.python("-m", "django", "purge_queue", "--all", "--yes", "--skip-checks", cwd=site.data)
+    assert ended.stdout == "0 events of a deleted\n0 events of b deleted\n", ended.stderr
+
+
 def test_commands_are_named_as_they_are_typed_here(migrated: Site) -> None:
     """``postroom`` itself would not know of the project."""
     manage = str(PROJECT / "manage.py")

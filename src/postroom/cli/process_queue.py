@@ -21,9 +21,12 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 def add_arguments(parser: Any) -> None:
     which = parser.add_mutually_exclusive_group(required=True)
     which.add_argument("--queue", metavar="Q", action="append", help="this queue; can be repeated")
+    which.add_argument("--queue_name", metavar="Q", help="Zulip's name for --queue")
+    which.add_argument("--multi_threaded", metavar="Q", action="extend", nargs="+", help="these queues, as in Zulip")
     which.add_argument("--all", action="store_true", help="every queue that has a worker")
     which.add_argument("--shared", action="store_true", help="the same, without queues declared dedicated=True")
     which.add_argument("-Q", "--queues", metavar="A,B", help="these queues of Celery's, as in celery worker -Q")
+    parser.add_argument("--worker_num", metavar="N", type=int, help="what worker classes see as self.worker_num")
     add_pool_size(parser)
     parser.add_argument(
         "-c", "--concurrency", dest="processes", metavar="N", type=up_to(256), help="Celery's name for --processes"
@@ -77,7 +80,8 @@ def run(args: Any) -> int:
             "--in-process runs one event at a time, in this process: leave out --processes and --threads"
         )
     app = application_for(args)
-    queues: Choice = "all" if args.all else "shared" if args.shared else list(args.queue or ())
+    named = list(args.queue or args.multi_threaded or [args.queue_name])
+    queues: Choice = "all" if args.all else "shared" if args.shared else named
     if args.queues is not None:
         queues = [celery_queue(name.strip()) for name in args.queues.split(",") if name.strip()]
         if not queues:
@@ -89,6 +93,10 @@ def run(args: Any) -> int:
 
     from .log import log_to_stderr
 
+    if args.worker_num is not None:
+        from postroom.queues.class_attributes import WORKER_NUM
+
+        os.environ[WORKER_NUM] = str(args.worker_num)
     hear_signals()
     style = log_to_stderr(args.json, args.verbose)
     each = args.each or sys.stdout.isatty()
