@@ -107,3 +107,17 @@ def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(stage: Sta
     stage.until(lambda: sorted(stage.ns()) == ["delayed", "new"])
     assert len(stage.dead("plain")) == 1
     assert "classic" not in postroom(stage, "doctor")
+
+
+def test_a_worker_that_may_not_declare_it_still_buries_a_killer(stage: Stage, rabbit_node: RabbitNode) -> None:
+    publish_the_old_way(stage, {"do": "kill all", "n": "bad"})
+    postroom(stage, "declare", "plain")
+    user = f"worker-{new_id()}"
+    rabbit_node.add_user(user, "secret")
+    rabbit_node.set_permissions(stage.url.rpartition("/")[2], user, "^amq.gen.*$", ".*", ".*")
+    while not stage.dead("plain"):
+        assert stage.ns("begin").count("bad") < 5, stage.log()
+        consumer = stage.consumer(
+            "--queue", "plain", POSTROOM_BROKER=stage.url.replace("guest:guest", f"{user}:secret")
+        )
+        stage.until(lambda: consumer.poll() is not None or stage.dead("plain"))  # noqa: B023

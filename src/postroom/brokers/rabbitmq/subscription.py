@@ -75,6 +75,7 @@ class Subscription:
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
         self.is_classic = False
+        self._has_refused_timeout = False  # this reveals a classic queue to an account that may not declare it
         self.asking = asyncio.Lock()  # keeps the checks for a pause in order
         self.unresponsive = ""  # a queue that has ended the connection, and is first probed on another one
         self._session = session
@@ -171,12 +172,17 @@ class Subscription:
         self._channel = channel
 
     async def _declare(self, connection: Connection) -> None:
-        self.is_classic = await topology.declare_queue(connection, self.queue)
+        self.is_classic = await topology.declare_queue(connection, self.queue) or self._has_refused_timeout
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
+            refused = "invalid arg 'x-consumer-timeout'" in why
+            self._has_refused_timeout |= refused
+            # That refusal is no outage, after which nothing would be held against a redelivered event.
+            is_outage = not refused or self._acks.in_hand > 0
             self.lose()
-            self._session.taken_back(self, channel, why)
+            if is_outage:
+                self._session.taken_back(self, channel, why)
 
     async def _consume(self, limit: int) -> None:
         assert self._channel is not None
@@ -195,7 +201,8 @@ class Subscription:
     async def _consume_from(self, queue: str, tag: str) -> None:
         channel = self._channel
         assert channel is not None
-        arguments = {"x-consumer-timeout": CONSUMER_TIMEOUT}
+        # RabbitMQ 4.3 refuses this argument for a classic queue.
+        arguments = {} if self.is_classic and queue == self.queue else {"x-consumer-timeout": CONSUMER_TIMEOUT}
         try:
             await channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
         except BrokerError as error:
