@@ -14,5 +14,5 @@ async def aoccupy(pk: int) -> None:
 
 FUNCTIONS = {function.__name__: function for function in (work, occupy, aoccupy, get, aget)}
 
-for queue, (function, options) in settings.QUEUES.items():
+for queue, (function, options) in settings.QUEUES.items() if settings.SYSTEM == "postroom" else ():
     assign_queue(queue, **options)(FUNCTIONS[function])
