@@ -1,5 +1,6 @@
 """A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -259,7 +260,7 @@ class QueueState:
             return slots - load
         ahead = prefetch.ahead(self.mean, slots)
         if self.declaration.prefork is not None:
-            ahead = int(ahead * prefetch.PREFORK_SHARE)
+            ahead = math.ceil(ahead * prefetch.PREFORK_SHARE)
         most = slots + ahead
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0

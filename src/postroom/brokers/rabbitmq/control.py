@@ -12,7 +12,7 @@ from postroom.errors import BrokerError
 from postroom.threads import gate, in_background, into, patched_by_gevent, start
 from postroom.wire.message import Message
 
-from . import delays, notices, suspects, topology
+from . import delays, notices, starts, suspects, topology
 from .amqp.connection import Connection
 from .browse import visit
 from .delayed_events import due_in
@@ -70,6 +70,8 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await suspects.declare(connection)
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
+    if queue.startswith(starts.PREFIXES):
+        await starts.declare(connection, queue)
     if keys:
         await topology.declare_shards(connection, queue)
     else:

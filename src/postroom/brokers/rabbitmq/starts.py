@@ -29,6 +29,18 @@ STREAM: Final = {"x-queue-type": "stream", "x-max-length-bytes": 16 << 20, "x-st
 """Room for some 100,000 notes. RabbitMQ deletes the oldest."""
 RENEW_INTERVAL: Final = 10.0  # seconds after which the notes of events that are still held are written again
 ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
+PREFIXES: Final = ("celery.", "celery-beat.")
+"""Begin the names of the queues for which ``postroom declare`` creates the stream."""
+
+
+def stream_of(queue: str) -> str:
+    return f"postroom.starts.{queue}"
+
+
+async def declare(connection: Connection, queue: str) -> None:
+    """Declares the stream for a queue's notes. The exchanges must exist. Raises BrokerError."""
+    stream = stream_of(queue)
+    await declare_all(connection, [declared(stream, STREAM, [(topology.EXCHANGE, stream)])])
 
 
 class StartNotes:
@@ -36,7 +48,7 @@ class StartNotes:
 
     def __init__(self, queue: str, connection: Callable[[], Awaitable[Connection]], connect: Connect) -> None:
         self._queue = queue
-        self._stream = f"postroom.starts.{queue}"
+        self._stream = stream_of(queue)
         self._connection = connection
         self._connect = connect
         self._confirms: ConfirmChannel | None = None
@@ -129,7 +141,7 @@ class StartNotes:
     async def _send(self, connection: Connection, note: Message) -> None:
         async with self._opening:
             if (confirms := self._confirms) is None or not confirms.open:
-                await declare_all(connection, [declared(self._stream, STREAM, [(topology.EXCHANGE, self._stream)])])
+                await declare(connection, self._queue)
                 confirms = self._confirms = await ConfirmChannel.on(connection)
         await confirms.republish(note, {}, topology.EXCHANGE, self._stream)
 
