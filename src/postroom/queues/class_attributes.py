@@ -1,7 +1,6 @@
 """The attributes by which Zulip's worker classes set their options, and those that such classes expect to have."""
 
 import inspect
-import logging
 import os
 from collections.abc import Iterator, Mapping
 from types import CodeType
@@ -9,8 +8,6 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from .worker import BatchWorker, Worker
-
-log = logging.getLogger("postroom")
 
 WORKER_NUM: Final = "POSTROOM_WORKER_NUM"
 """The variable that passes ``process_queue --worker_num`` to the executors."""
@@ -37,8 +34,10 @@ def options_of(target: Any, given: Mapping[str, Any]) -> dict[str, Any]:
             why = "the class uses it itself"
         else:
             return True
+        import logging  # every command imports this module, and must start fast
+
         text = "Postroom ignores %s.%s, because %s; pass %s=… to assign_queue to say what applies"
-        log.warning(text, target.__qualname__, attribute, why, option)
+        logging.getLogger("postroom").warning(text, target.__qualname__, attribute, why, option)
         return False
 
     size = 1
