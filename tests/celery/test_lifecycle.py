@@ -82,6 +82,21 @@ def test_max_memory_per_child_replaces_the_process(local: Project) -> None:
         shop.until(lambda: len({pid for (pid,) in shop.records()}) > 1)
 
 
+def test_in_process_runs_tasks_and_leaves_the_output_to_a_debugger(local: Project) -> None:
+    shop = Shop(
+        local,
+        """
+        @app.task
+        def where():
+            record(os.getpid(), sys.stdout is sys.__stdout__)
+        """,
+    )
+    shop.python('where.apply_async(queue="a")')
+    with shop.worker("-Q", "a", "--in-process") as worker:
+        shop.until(shop.records)
+    assert shop.records() == [[worker.pid, True]]
+
+
 SETTINGS = """
 SECRET_KEY = "secret"
 INSTALLED_APPS = ["postroom.django"]

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -328,7 +329,9 @@ class ExecutorPool:
 
     async def _send_noted(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work) -> None:
         """Sends the events once the broker has recorded that they start."""
+        queue, began = self._deliveries.queues[work.queue], time.monotonic()
         noted = executor.status is None and await self._settlement.note_starts(events)
+        queue.note_seconds += (time.monotonic() - began - queue.note_seconds) / 10
         if executor.status is not None:  # its events have been taken back
             return
         if noted and not executor.stopping:

@@ -6,6 +6,7 @@ For pdb, coverage and other debuggers. The connection has its own thread, so it 
 import asyncio
 import logging
 import signal
+import sys
 import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
@@ -45,7 +46,9 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool) -> int:
         return workers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
 
     consumer = InlineConsumer(broker, loop, wait, log)
+    streams = sys.stdout, sys.stderr
     surrounding = around_serving([queue.name for queue in serving])
+    sys.stdout, sys.stderr = streams  # an extension may redirect them, but a debugger needs them
     for queue in serving:
         consumer.start(queue.name)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):

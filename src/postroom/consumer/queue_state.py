@@ -1,6 +1,5 @@
 """A consumer's local state for one queue: the waiting events, their order, and the prefetch."""
 
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -52,6 +51,7 @@ class QueueState:
         self.order = order  # only with ``order_by``
         self.throttling = None if declaration.throttle is None else RateLimits(declaration.throttle)
         self.mean: float | None = None  # seconds an event takes
+        self.note_seconds = 0.0  # that the broker takes to record a start, on average
         self.stall = prefetch.HELD_SECONDS  # seconds without progress before waiting events go to other consumers
         self.after_outage = False
         self.outlasts = False
@@ -258,10 +258,10 @@ class QueueState:
             return size if load <= ahead else 0
         if self.throttling is not None:  # what is sent ahead would count as running
             return slots - load
-        ahead = prefetch.ahead(self.mean, slots)
-        if self.declaration.prefork is not None:
-            ahead = math.ceil(ahead * prefetch.PREFORK_SHARE)
-        most = slots + ahead
+        if self.declaration.prefork is None:
+            most = slots + prefetch.ahead(self.mean, slots)
+        else:
+            most = slots + prefetch.prefork_ahead(self.mean, slots, self.note_seconds)
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 

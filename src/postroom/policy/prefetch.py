@@ -34,6 +34,13 @@ def ahead(mean: float | None, slots: int = 1) -> int:
     return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
 
 
+def prefork_ahead(mean: float | None, slots: int, note_seconds: float) -> int:
+    """Returns fewer events than ``ahead``, because a killed consumer would leave them in doubt: about 10 ms of work,
+    or more if the executor would otherwise wait for the ``note_seconds`` in which the broker records a start."""
+    share = min(1.0, max(PREFORK_SHARE, 5 * note_seconds / AHEAD_SECONDS))
+    return math.ceil(ahead(mean, slots) * share)
+
+
 def smooth(mean: float | None, seconds: float, events: int) -> float:
     """Returns the moving average of the run time, after ``events`` more took ``seconds`` in total. It rises fast and
     falls slowly, so that one slow event already lowers the prefetch. A delay of a few milliseconds on a busy machine
