@@ -62,7 +62,9 @@ def test_after_a_killed_consumer_only_the_started_tasks_are_suspected(project: P
     """)
     queue = f"celery.{shop.queue}"
     with shop.worker("--all", "-c", "2") as worker:
-        shop.until(lambda: len(shop.records("started")) == 2 and project.look(queue).ready < 10)
+        shop.until(lambda: len(shop.records("started")) == 2)
+        if not project.broker.startswith("amqp"):  # RabbitMQ may not raise the prefetch while tasks run
+            shop.until(lambda: project.look(queue).ready < 10)
         worker.kill()
         worker.wait()
     (shop.folder / "open").touch()
