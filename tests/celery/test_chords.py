@@ -64,6 +64,21 @@ def test_a_failed_chord_continues_when_its_dead_letter_is_requeued(site: Site) -
     eventually(lambda: site.notes() == ["errback", "[1, 2]"], said)
 
 
+@pytest.mark.parametrize("site", BROKERS, indirect=True)
+def test_a_chord_fails_if_a_task_of_its_header_is_revoked(site: Site) -> None:
+    site.write()
+    site.client("""
+        far = same.s(1).set(task_id="far", countdown=7 * 86400)
+        first_of_two = chain(same.s(1).set(task_id="first"), same.s())
+        for name, task in (("far", far), ("first", first_of_two)):
+            chord([same.s(0), task], noted.s().on_error(noted.si(f"without {name}")))()
+            app.control.revoke(name)
+    """)
+    site.consume("--all", "--processes", "1")
+    eventually(lambda: sorted(site.notes()) == ["without far", "without first"])
+    site.wait_until_empty()
+
+
 def test_nested_groups_and_added_tasks(site: Site) -> None:
     site.write("""
         @app.task(bind=True)

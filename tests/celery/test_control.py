@@ -42,8 +42,8 @@ def test_revoking_and_inspecting(caller, caplog):
     chain(record.s("first"), record.s("second")).delay().revoke()  # only the last, which has no event yet
     later = record.apply_async(["later"], countdown=3000)
     caller.command("process_queue", "--queue", "celery.celery")
-    caller.until(lambda: len(caller.ran()) == 4)
-    assert sorted(caller.ran()) == ["first", "revoked second", "revoked stamped", "revoked waiting"]
+    caller.until(lambda: len(caller.ran()) == 5)
+    assert sorted(caller.ran()) == ["first", "revoked far", "revoked second", "revoked stamped", "revoked waiting"]
 
     running = spin.delay("by id")
     caller.until(lambda: "by id" in caller.ran())

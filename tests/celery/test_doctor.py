@@ -28,7 +28,7 @@ def touch(**_): ...
 @control_command()
 def reload_models(state): ...
 
-@app.task(Request="troubled:Request")
+@app.task(Request="troubled:Request", priority=0)
 def length(redis):
     return redis.llen("celery")
 """
@@ -57,5 +57,6 @@ def test_what_cannot_work_is_reported(caller):
     serious = ("broker_url is redis://", "Liveness", "reload_models", "custom Request", "greenlets", "queue all")
     for words in (*serious, "type headers", "heartbeat_sent", "Flower", "from Redis", "worker_prefetch_multiplier"):
         assert words in caller.log(doctor)
+    assert "without task_default_priority" in caller.log(doctor)
     caller.until(lambda: all(words in caller.log(consumer) for words in serious))
     assert "secret" not in caller.log()

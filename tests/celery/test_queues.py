@@ -31,7 +31,7 @@ def test_any_name_makes_a_queue() -> None:
 @pytest.mark.parametrize(
     ("settings", "urgent"),
     [
-        ({}, [1, 2, 3, 4]),
+        ({}, [1, 2]),
         ({"task_default_priority": 3}, [0, 1, 2]),
         ({"task_queue_max_priority": 9, "task_default_priority": 7}, [8, 9]),
         ({"task_queues": [Queue("q", queue_arguments={"x-max-priority": 9})]}, list(range(1, 10))),

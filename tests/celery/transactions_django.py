@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import django
 import pytest
-from celery import Celery, chain
+from celery import Celery, chain, chord
 from django.conf import settings
 from django.core import checks
 from django.core.management import call_command
@@ -94,6 +94,11 @@ with open_room() as room:
     assert drained() == ["committed", "on commit"]
     with transaction.atomic():
         assert result.get(timeout=5) == "committed"
+
+    with transaction.atomic():
+        waiting = chord([record.s("header"), record.s("revoked").set(task_id="part")], record.s())()
+        app.control.revoke("part")
+    assert (drained(), waiting.state) == (["header"], "FAILURE")
 
     record.apply_async(["elsewhere"], queue="first-named-here")
     assert drained() == ["elsewhere"]

@@ -144,11 +144,12 @@ class EventState(enum.StrEnum):
 
 
 class Found(Struct, frozen=True):
-    """The result of ``Broker.find``. ``due`` is the seconds until a delayed event is due."""
+    """The result of ``Broker.find``. Only a delayed event has ``due``, the seconds until it is due, and ``body``."""
 
     state: EventState
     headers: Headers
     due: float = 0.0
+    body: bytes = b""
 
 
 class SweepAction(enum.Enum):

@@ -222,7 +222,8 @@ class MemoryBroker(Broker):
             for event in (*state.ready, *state.delayed):
                 if event.message.id == event_id:
                     due = max(0.0, event.since - self.clock())
-                    found.append(Found(EventState.DELAYED if due else EventState.READY, event.message.headers, due))
+                    kind = EventState.DELAYED if due else EventState.READY
+                    found.append(Found(kind, event.message.headers, due, event.message.body if due else b""))
             found += [Found(EventState.DEAD, letter.headers) for letter in state.dead[::-1] if letter.id == event_id]
         return found[0] if found else None
 

@@ -17,7 +17,7 @@ from . import result_rows as rows
 from .chords import Chord
 from .django_setup import apply_settings
 from .result_rows import QUEUE
-from .transactions import waits_for_commit
+from .transactions import uncommitted
 
 MIN_POLL_INTERVAL: Final = 0.002
 POLL_SHARE: Final = 0.1
@@ -190,7 +190,7 @@ def _refuse_to_wait(awaited: Any) -> None:
         if result is None or id(result) in seen:  # the members of a group share their parent
             continue
         seen.add(id(result))
-        if isinstance(result, AsyncResult) and waits_for_commit(result.id):
+        if isinstance(result, AsyncResult) and uncommitted(result.id):
             raise PostroomError(
                 f"the task {result.id} is published when this transaction commits, so its result cannot come "
                 "before: wait after the commit, or call it with apply_async(..., outbox=False)"

@@ -26,13 +26,14 @@ from postroom.settings import CELERY_PREFIX
 from . import revocations
 from .message import TaskMessage, body_of, headers_of, properties_of
 from .queues import names
-from .transactions import waits_for_commit
+from .transactions import send_task, uncommitted
 
 log = logging.getLogger("postroom")
 
 MAX_SCHEDULED: Final = 1000  # of each queue
 FAR: Final = 3600.0
-"""A revoked task that is due later than this many seconds is deleted, so that it cannot outlive its revocation."""
+"""A revoked task that is due later than this many seconds is replaced by a stand-in, which is due at once, so that
+it cannot outlive its revocation."""
 
 INSTEAD: Final = {
     "add_consumer": "postroom resume, or start a consumer with -Q",
@@ -176,12 +177,14 @@ def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
 def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
     wanted = [str(each) for each in ids]
     revocations.revoke(list(wanted), terminate)
+    for waiting in filter(None, map(uncommitted, wanted)):
+        send_task(waiting.queue, revocations.stand_in(waiting.event.body), 0, joins=True)
+        (current().database or broker()).cancel(waiting.queue, waiting.event.id, False)
     for queue in queues(app):
         background_relay.of_process.settle(queue, publish_timeout())  # the task may still be in the outbox
         for task_id in wanted:
-            if waits_for_commit(task_id):
-                (current().database or broker()).cancel(queue, task_id, False)
-            elif (found := broker().find(queue, task_id)) is not None and found.due > FAR:
+            if (found := broker().find(queue, task_id)) is not None and found.due > FAR:
+                send_task(queue, revocations.stand_in(found.body), 0, joins=False)
                 broker().cancel(queue, task_id, False)
     running = {each.event: report.queue for report in _reports(app) for each in report.running}
     for task_id in wanted:

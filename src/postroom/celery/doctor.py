@@ -20,6 +20,8 @@ from postroom.runtime.extension import Extension
 from postroom.settings import CELERY_PREFIX
 from postroom.url import masked
 
+from .queues import priorities
+
 log = logging.getLogger("postroom")
 
 ABOUT: Final = "celery"
@@ -141,6 +143,10 @@ def _routing(app: Celery) -> Iterator[Finding]:
         elif arguments:
             what = f"the arguments of the queue {queue.name} have no effect: {_some(list(arguments))}"
             yield warning(ABOUT, what, "give its tasks expires; a failed task is a dead letter anyway")
+    ranked = [name for name, task in app.tasks.items() if task.priority is not None]
+    if ranked and priorities(app) == (None, False):
+        what = f"without task_default_priority, only the priorities 1 and 2 overtake others: {_some(ranked)}"
+        yield warning(ABOUT, what, "set it to 5, and all lower numbers overtake tasks without a priority")
     if app.conf.worker_direct:
         yield problem(ABOUT, "worker_direct makes no queue for each host", "name one with -Q on each host")
 

@@ -7,7 +7,7 @@ from billiard.einfo import ExceptionInfo
 from celery import Task, signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
 from postroom.policy import blame
 from postroom.queues import exception_text
@@ -77,7 +77,12 @@ def fail(task: Task, request: dict[str, Any], error: Exception) -> None:
 def revoke(task: Task, request: dict[str, Any], reason: str, signum: int | None = None) -> None:
     """Stores that the task is revoked, and sends ``task_revoked``. ``signum`` is given if it was terminated."""
     context = Context(request)
-    task.backend.mark_as_revoked(context.id, reason, request=context, store_result=_stores_errors(task, context))
+    options = {"request": context, "store_result": _stores_errors(task, context)}
+    if context.chain:  # mark_as_revoked skips the later tasks, and a chord would wait for the last one for ever
+        error = TaskRevokedError(reason)
+        task.backend.mark_as_failure(context.id, error, call_errbacks=False, state=states.REVOKED, **options)
+    else:
+        task.backend.mark_as_revoked(context.id, reason, **options)
     terminated = signum is not None
     signals.task_revoked.send(
         task, request=context, terminated=terminated, signum=signum, expired=reason == "expired"

@@ -54,6 +54,9 @@ def pack(
     """Returns the payload for a message whose body kombu has serialized. ``properties`` should have a
     ``delivery_info`` with the exchange and the routing key, because ``retry()`` publishes there."""
     unusual = {name: value for name, value in headers.items() if _USUAL_HEADERS.get(name, ...) != value}
+    for name in unusual.keys() & {"argsrepr", "kwargsrepr"}:
+        if isinstance(text := unusual[name], str) and not text.isascii():  # a file name may have a lone surrogate
+            unusual[name] = text.encode(errors="backslashreplace").decode()
     message = TaskMessage(unusual.pop("task"), headers=_dumps(unusual), properties=_dumps(_only_json(properties)))
     if content_type == JSON and not headers.get("compression"):
         try:

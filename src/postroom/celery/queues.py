@@ -18,7 +18,7 @@ from .message import TaskMessage
 
 MAX_RUNS: Final = 3
 """How often a task that is safe to repeat may lose its process."""
-MIDDLE_PRIORITY: Final = 5  # of Redis's 0 to 9
+SECOND_STEP: Final = 3  # on Redis, the priorities below this one share the first list
 
 _lock = threading.RLock()
 
@@ -62,17 +62,19 @@ def is_urgent(app: Celery, priority: int | None) -> bool:
 
     RabbitMQ runs high numbers first, but only in queues with a maximum priority. So without one the numbers were
     meant for Redis, which runs low ones first. A priority is urgent if it is better than ``task_default_priority``.
-    Without that setting, these are all above 0 for RabbitMQ, and 1 to 4 for Redis: kombu makes 0 of no priority."""
-    usual, high_first = _priorities(app)
+    Without that setting, these are all above 0 for RabbitMQ, and 1 and 2 for Redis. Kombu makes 0 of no priority,
+    so 0 is not urgent, and no priority may be that Redis runs after 0."""
+    usual, high_first = priorities(app)
     if priority is None:
         return False
     if high_first:
         return priority > (usual or 0)
-    return 0 < priority < MIDDLE_PRIORITY if usual is None else priority < usual
+    return 0 < priority < SECOND_STEP if usual is None else priority < usual
 
 
 @cache
-def _priorities(app: Celery) -> tuple[int | None, bool]:
+def priorities(app: Celery) -> tuple[int | None, bool]:
+    """Returns the default priority, and whether high numbers run first."""
     queues = app.amqp.queues.values()
     has_maximum = any(each.max_priority or "x-max-priority" in (each.queue_arguments or ()) for each in queues)
     return app.conf.task_default_priority, has_maximum or bool(app.conf.task_queue_max_priority)

@@ -37,6 +37,7 @@ from .message import TaskMessage, body_of, headers_of
 log = logging.getLogger("postroom")
 
 STREAM: Final = "celery-revoked.stream"
+STAND_IN: Final = "celery-revoked"  # the header of an event that only announces a revoked task
 REMEMBERED_FOR: Final = 86400.0
 MAX_REMEMBERED: Final = 100_000  # ids and stamps
 CATCH_UP_TIMEOUT: Final = 10.0  # seconds that an executor's first task waits for the earlier revocations
@@ -63,6 +64,12 @@ def revoke(keys: list[Key], terminate: bool) -> None:
         _revoked().add(revocation, time.time())
 
 
+def stand_in(body: bytes) -> Message:
+    """Returns the event that replaces a revoked task which is deleted. An executor stores the task's state, tells
+    its chord and sends ``task_revoked``. The event has a new id, so the deletion does not affect it."""
+    return Message(new_id(), body, {STAND_IN: True}, time.time())
+
+
 def stamp_keys(stamps: Mapping[str, Any]) -> list[Key]:
     return [(header, str(value)) for header, values in stamps.items() for value in maybe_list(values) or ()]
 
@@ -81,7 +88,7 @@ class Revocations(Extension):
         def unless_revoked(attempt: Attempt) -> Any:
             try:
                 revoked.running.add(attempt)  # first, so that no revocation falls between the check and the run
-                if revoked.has(attempt):
+                if STAND_IN in attempt.messages[0].headers or revoked.has(attempt):
                     self._announce(attempt.payload)
                     raise Drop("it was revoked")
                 return handler(attempt)

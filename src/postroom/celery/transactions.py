@@ -11,17 +11,19 @@ from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
 
-class _Mark(Struct):
-    """A callback for ``on_commit`` that does nothing. Django keeps it for as long as the task waits for a commit."""
+class Uncommitted(Struct):
+    """A task that waits for a commit. It is also a callback for ``on_commit`` that does nothing, so that Django keeps
+    it for as long as the task waits."""
 
-    task_id: str
+    queue: str
+    event: Message
 
     def __call__(self) -> None:
         pass
 
 
-_in_sessions: Final[WeakKeyDictionary[Any, set[str]]] = WeakKeyDictionary()
-"""The ids of the tasks that have joined each session since it last held nothing."""
+_in_sessions: Final[WeakKeyDictionary[Any, dict[str, Uncommitted]]] = WeakKeyDictionary()
+"""The tasks that have joined each session since it last held nothing, by id."""
 
 
 def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
@@ -32,18 +34,19 @@ def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
     for use in _sessions()[:1] if joins else ():
         if not _is_holding(use):
             _in_sessions.pop(use, None)
-        _in_sessions.setdefault(use, set()).add(event.id)
+        _in_sessions.setdefault(use, {})[event.id] = Uncommitted(queue, event)
     send(queue, [event], delay, joins, None, None)
 
 
-def waits_for_commit(task_id: str) -> bool:
-    """Returns whether a transaction of the caller's holds this task back."""
+def uncommitted(task_id: str) -> Uncommitted | None:
+    """Returns the task if a transaction of the caller's holds it back."""
     if not _is_django():
-        return any(task_id in _in_sessions.get(use, ()) and _is_holding(use) for use in _sessions())
+        uses = (use for use in _sessions() if task_id in _in_sessions.get(use, ()) and _is_holding(use))
+        return next((_in_sessions[use][task_id] for use in uses), None)
     from django.db import connections
 
-    mark = _Mark(task_id)
-    return any(mark == each[1] for its in connections.all(initialized_only=True) for each in its.run_on_commit)
+    callbacks = (each[1] for its in connections.all(initialized_only=True) for each in its.run_on_commit)
+    return next((each for each in callbacks if isinstance(each, Uncommitted) and each.event.id == task_id), None)
 
 
 def _send_in_django(queue: str, event: Message, delay: float) -> None:
@@ -55,7 +58,7 @@ def _send_in_django(queue: str, event: Message, delay: float) -> None:
     joined = with_outbox[0] if with_outbox else None
     send(queue, [event], delay, bool(with_outbox or not open_), joined and joined.alias, None)
     if joined is not None and joined.in_atomic_block and not joined.atomic_blocks[-1]._from_testcase:
-        joined.on_commit(_Mark(event.id))
+        joined.on_commit(Uncommitted(queue, event))
 
 
 def _is_django() -> bool:

@@ -144,7 +144,7 @@ class PostgreSQLBroker(TableBroker):
         with self._use() as connection:
             liveness.remove_dead(connection)
             found = connection.execute(FIND, (queue, event_id))
-            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder in found if holder is None):
+            if sum(_delete(connection, lane, seq) for *_, lane, seq, holder, _ in found if holder is None):
                 return True
         return None if found else False
 

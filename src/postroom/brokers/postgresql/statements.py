@@ -175,15 +175,16 @@ HOLDERS: Final = f"{_OF_ONE} SELECT holder {_IN_HAND}"
 """Selects the sessions that hold the event with the id $2."""
 FIND: Final = f"""
 {_OF_ONE}
-SELECT 'in hand', NULL::float8, headers, e.lane, e.seq, holder {_IN_HAND}
+SELECT 'in hand', NULL::float8, headers, e.lane, e.seq, holder, NULL::bytea {_IN_HAND}
 UNION ALL
-SELECT 'ready', NULL, headers, lane, seq, NULL FROM {_ready("AND e.id = $2 OFFSET 0", "")} e
+SELECT 'ready', NULL, headers, lane, seq, NULL, NULL FROM {_ready("AND e.id = $2 OFFSET 0", "")} e
 UNION ALL
-SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, headers, NULL, e.seq, NULL
+SELECT CASE WHEN {_NOT_DUE} THEN 'delayed' ELSE 'ready' END, due - {NOW}, headers, NULL, e.seq, NULL, body
 FROM positions, LATERAL (
     SELECT * FROM postroom.delayed d WHERE d.lane = positions.lane AND d.id = $2 OFFSET 0) e
 """  # noqa: S608
-"""Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder."""
+"""Like ``Statements.find``, without dead letters. It adds the lane (NULL if delayed), the number and the holder,
+before the body."""
 
 STATEMENTS: Final = Statements(
     queues=_QUEUES,
@@ -217,8 +218,8 @@ SELECT {_MESSAGE} FROM (
 {FIND}
 UNION ALL
 SELECT * FROM (
-    SELECT 'dead', NULL::float8, headers, NULL, seq, NULL::bigint FROM postroom.dead WHERE queue = $1 AND id = $2
-    ORDER BY seq DESC LIMIT 1) dead
+    SELECT 'dead', NULL::float8, headers, NULL, seq, NULL::bigint, NULL::bytea FROM postroom.dead
+    WHERE queue = $1 AND id = $2 ORDER BY seq DESC LIMIT 1) dead
 """,  # noqa: S608
     last_delayed="SELECT max(seq) FROM postroom.delayed",
     next_delayed=f"""

@@ -160,7 +160,7 @@ class RabbitMQBroker(Broker):
         delayed = self._request(delayed_events.delayed, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
-            return Found(EventState.DELAYED, event.headers, seconds)
+            return Found(EventState.DELAYED, event.headers, seconds, event.body)
         figures = self.all_figures([queue])[queue]
         letter = self.dead_letter(queue, event_id) if isinstance(figures, Figures) and figures.dead else None
         return None if letter is None else Found(EventState.DEAD, letter.headers)

@@ -75,10 +75,10 @@ SELECT {_MESSAGE} FROM (
 SELECT * FROM (
     SELECT CASE WHEN state = {DELAYED} AND due > {_NOW} THEN 'delayed'
                 WHEN state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS} THEN 'in hand' ELSE 'ready' END,
-           due - {_NOW}, headers
+           due - {_NOW}, headers, CASE WHEN state = {DELAYED} THEN body END
     FROM events WHERE queue = {_QUEUE} AND id = ?2 LIMIT 1)
 UNION ALL SELECT * FROM (
-    SELECT 'dead', NULL, headers FROM dead WHERE queue = {_QUEUE} AND id = ?2
+    SELECT 'dead', NULL, headers, NULL FROM dead WHERE queue = {_QUEUE} AND id = ?2
     ORDER BY seq DESC LIMIT 1)
 """,  # noqa: S608
     last_delayed="SELECT max(seq) FROM events",

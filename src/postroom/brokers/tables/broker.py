@@ -24,7 +24,7 @@ from postroom.wire.headers import revived
 from postroom.wire.message import Headers, Message
 from postroom.wire.reply import Reply
 
-from .columns import decoded, message
+from .columns import message
 from .publish import TablePublisher
 from .results_thread import ResultsThread
 
@@ -59,7 +59,7 @@ class Statements(Struct, frozen=True, kw_only=True):
     """(queue, event id) The message of the latest dead letter with this id."""
     find: str
     """(queue, event id) For each event with this id: its ``EventState``, the seconds until it is due or NULL, and its
-    headers. A dead letter comes last."""
+    headers. The last column has the body of a delayed event. A dead letter comes last."""
     last_delayed: str
     """() The highest number of a delayed event."""
     next_delayed: str
@@ -169,8 +169,9 @@ class TableBroker(Broker):
 
     def find(self, queue: str, event_id: str) -> Found | None:
         """Returns an event's state. If several events have the id, prefers one that is not dead."""
-        for state, due, headers, *_ in self._rows(self.statements.find, queue, event_id):
-            return Found(EventState(state), decoded(headers), max(0.0, due or 0.0))
+        for state, due, headers, *_, body in self._rows(self.statements.find, queue, event_id):
+            event = message(event_id, body if state == "delayed" else b"", headers, 0.0)
+            return Found(EventState(state), event.headers, max(0.0, due or 0.0), event.body)
         return None
 
     # Changes.
