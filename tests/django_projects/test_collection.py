@@ -27,6 +27,9 @@ def test_every_test_function_in_the_repository_is_collected() -> None:
         for name in names_of_tests(ast.parse(file.read_text("utf-8")))
     }
     assert len(written) > 1000
+    # The conformance suite of databases is collected in each module that imports it.
+    suite = "tests/runtime/database_conformance.py"
+    collected |= {(suite, name) for file, name in collected if file.endswith("_conformance.py")}
     assert written - collected == set()
 
 

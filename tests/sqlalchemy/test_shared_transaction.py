@@ -298,9 +298,9 @@ async def async_worker(number: int) -> None:
 ])  # fmt: skip
 def test_what_cannot_work_is_refused_at_the_start(app: Ledger, declare: Callable[[], None], said: str) -> None:
     declare()
-    (extension,) = runtime.current().extensions.select(Extension.check, registry.assignments()["q"].extensions)
+    extensions = runtime.current().extensions.select(Extension.check, registry.assignments()["q"].extensions)
     with pytest.raises(DeclarationError, match=said):
-        extension.check("q")
+        [extension.check("q") for extension in extensions]
 
 
 @everywhere
