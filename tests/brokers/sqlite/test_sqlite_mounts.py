@@ -111,3 +111,11 @@ def test_the_doctor_warns_about_hard_links(broker: SQLiteBroker, path: Path, tmp
     os.link(path, tmp_path / "other.db")
     [finding] = [finding for finding in broker.diagnose() if "hard links" in finding.what]
     assert finding.level == "warning"
+
+
+def test_the_doctor_warns_about_a_file_among_installed_packages(tmp_path: Path) -> None:
+    """The default is beside the project, and pip may have installed the project."""
+    folder = tmp_path / "site-packages"
+    folder.mkdir()
+    broker = SQLiteBroker(f"sqlite:///{folder}/postroom.db")
+    assert [finding.level for finding in broker.diagnose() if "installed packages" in finding.what] == ["warning"]

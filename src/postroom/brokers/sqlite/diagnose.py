@@ -38,6 +38,12 @@ def file(path: Path) -> Generator[Finding, None, bool]:
         yield problem("file", trouble)
         return False
     yield from _file_system(folder)
+    if {"site-packages", "dist-packages"} & set(folder.parts):
+        yield warning(
+            "file",
+            f"{folder} holds installed packages; the file is deleted with them, and its events are lost",
+            "set the broker to a file among your data, or to PostgreSQL",
+        )
     if not os.access(folder, os.W_OK | os.X_OK):
         yield problem(
             "file", f"this user cannot write to {folder}", "give it access: SQLite makes files beside its own"
