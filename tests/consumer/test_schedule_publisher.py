@@ -35,8 +35,9 @@ async def _until_it_has_published() -> None:
     await _publish_with(Faulty(), Schedule(seconds=0.2))
 
 
-def test_a_schedule_that_returns_begins_now() -> None:
+def test_a_schedule_that_returns_begins_now(caplog: pytest.LogCaptureFixture) -> None:
     asyncio.run(_replace_and_return())
+    assert "another consumer" not in caplog.text
 
 
 async def _replace_and_return() -> None:
@@ -52,6 +53,26 @@ async def _replace_and_return() -> None:
     assert datetime.fromisoformat(first["due"]) > returned
 
 
+def test_consumers_that_disagree_about_a_schedule_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.run(_disagree(caplog))
+    assert caplog.text.count("report: another consumer has the schedule 'every 0.3s'") == 1
+
+
+async def _disagree(caplog: pytest.LogCaptureFixture) -> None:
+    broker = MemoryBroker("memory://disagreeing")
+    running = asyncio.create_task(ScheduledQueue(broker, "report", Schedule(seconds=0.2)).run())
+    await _until_published(broker)
+    other = asyncio.create_task(ScheduledQueue(broker, "report", Schedule(seconds=0.3)).run())
+    async with asyncio.timeout(PATIENCE):
+        while "has the schedule 'every 0.3s'" not in caplog.text:
+            await _until_published(broker)
+    for _ in range(4):
+        await _until_published(broker)
+    for each in (running, other):
+        each.cancel()
+    await asyncio.gather(running, other, return_exceptions=True)
+
+
 def test_a_schedule_begins_in_a_broker_that_has_been_used_for_long() -> None:
     """SQLite numbers the entries of all streams together, as this one does."""
     broker = MemoryBroker("memory://used")
@@ -61,10 +82,14 @@ def test_a_schedule_begins_in_a_broker_that_has_been_used_for_long() -> None:
 
 async def _publish_with(broker: MemoryBroker, schedule: Schedule) -> None:
     running = asyncio.create_task(ScheduledQueue(broker, "report", schedule).run())
+    await _until_published(broker)
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
+async def _until_published(broker: MemoryBroker) -> None:
     before = broker.figures("report").ready
     async with asyncio.timeout(PATIENCE):
         while broker.figures("report").ready == before:
             await asyncio.sleep(0.05)
-    running.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await running

@@ -114,6 +114,7 @@ class ScheduledQueue:
         self._agreement = Agreement(self._name, True)
         self._own = ""  # our latest claim
         self._failed = ""  # why the broker could not be used, as last logged
+        self._rivals: set[str] = set()  # the schedules that other consumers have for this queue, as logged
 
     async def run(self) -> None:
         """Publishes events as they become due, until the task is cancelled. Starts over after an error."""
@@ -138,7 +139,8 @@ class ScheduledQueue:
         records = await self._log.open(await asyncio.to_thread(self._broker.newest, stream_of(self._queue)))
         done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
         self._agreement = Agreement(self._name, whole=not done)
-        self._add(records)
+        for id, record in records:
+            self._agreement.add(id, record)
         if self._agreement.covered is None or self._agreement.replaced:
             await self._append(Record(Kind.BEGIN, self._name, datetime.now(UTC)))
 
@@ -190,8 +192,18 @@ class ScheduledQueue:
         return id
 
     def _add(self, records: Iterable[tuple[str, Record]]) -> None:
+        """Applies records that were appended while this consumer ran."""
         for id, record in records:
             self._agreement.add(id, record)
+            if record.schedule != self._name and record.schedule not in self._rivals:
+                self._rivals.add(record.schedule)
+                log.warning(
+                    "%s: another consumer has the schedule %r, and this one %r, so both are run. Unless a deploy is"
+                    " under way, give all consumers the same schedule: it must not be random",
+                    self._queue,
+                    record.schedule,
+                    self._name,
+                )
 
 
 class Schedules:
