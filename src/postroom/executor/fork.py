@@ -35,7 +35,8 @@ def obstacle(own: Container[int]) -> str:
     """Returns why this process cannot be forked safely, or "" if it can. ``own`` are Postroom's file descriptors."""
     if sys.platform != "linux" or not (_PROCESS / "task").is_dir():
         return "Postroom forks only on Linux"
-    if others := [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]:
+    running = sys._current_frames().keys() - {threading.get_ident()}  # enumerate keeps ended threads of _thread
+    if others := [thread.name for thread in threading.enumerate() if thread.ident in running]:
         return f"its import starts the thread {others[0]}"
     with suppress(ChildProcessError):
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
