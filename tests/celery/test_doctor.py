@@ -48,6 +48,25 @@ def test_a_plain_application_has_no_findings_but_a_forgotten_queue(caller):
     assert "process_queue -Q first-named-here" in caller.log(doctor)
 
 
+def test_the_length_from_a_channels_client_is_not_reported(caller):
+    code = """
+from celery import Celery
+
+app = Celery(broker="postroom://")
+
+@app.task
+def length():
+    client = app.broker_connection().channel().client
+    return client.llen("celery")
+"""
+    (caller.folder / "counting.py").write_text(code)
+    environment = {"POSTROOM_CELERY": "counting:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}
+    doctor = caller.start("-m", "postroom", "doctor", **environment)
+    doctor.wait(PATIENCE)
+    assert "the application has 1 task" in caller.log(doctor)
+    assert "from Redis" not in caller.log(doctor)
+
+
 def test_what_cannot_work_is_reported(caller):
     (caller.folder / "troubled.py").write_text(TROUBLED)
     environment = {"POSTROOM_CELERY": "troubled:app", "PYTHONPATH": f"{SOURCE}:{caller.folder}"}

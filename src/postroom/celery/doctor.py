@@ -1,6 +1,7 @@
 """Finds what a Celery application has set up that cannot work on Postroom, or has no effect there."""
 
 import logging
+import re
 import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
@@ -175,7 +176,8 @@ def _redis_readers(app: Celery) -> list[str]:
                 code = Path(path).read_bytes().lower()
             except OSError:  # it is in an archive
                 continue
-            reads = b".lrange(" in code or b".llen(" in code.replace(b".client.llen(", b"") or b'"unacked"' in code
+            has_channel = b".client.llen(" in code or re.search(rb"channel(\(\))?\.client\b", code)  # its llen works
+            reads = b".lrange(" in code or b'"unacked"' in code or (b".llen(" in code and not has_channel)
             if reads and b"celery" in code:
                 found.append(name)
     return found
