@@ -80,6 +80,13 @@ def test_a_beat_that_still_runs_adds_only_what_postroom_cannot_run(site: Site) -
     assert "Postroom runs the entry 'plain' of beat_schedule itself" in log
 
 
+def test_doctor_says_that_beat_must_stay_for_a_scheduler_that_stores_its_own_entries(site: Site) -> None:
+    site.write(f"""{TICKS}
+    app.conf.beat_scheduler = "celery.beat:Scheduler"
+    """)
+    assert "keep beat running" in site.command("doctor")
+
+
 def test_all_entries_are_left_to_a_scheduler_of_the_projects_own(site: Site) -> None:
     site.write(f"""{TICKS}
     app.conf.beat_scheduler = "celery.beat:Scheduler"

@@ -46,7 +46,7 @@ _DEFAULT_SCHEDULER: Final = "celery.beat.PersistentScheduler"
 
 def install(app: Celery) -> None:
     """Declares the queue and the worker of each entry. The application must be finalized."""
-    if app.conf.beat_schedule:
+    if app.conf.beat_schedule or _own_scheduler(app):  # such a scheduler may have entries in its database
         current().extensions.install(Beat(app), outermost=True)
 
 
