@@ -84,6 +84,7 @@ def test_doctor_says_that_beat_must_stay_for_a_scheduler_that_stores_its_own_ent
     site.write(f"""{TICKS}
     app.conf.beat_scheduler = "celery.beat:Scheduler"
     """)
+    site.client("tick.delay('first')")  # creates the broker's file, without which doctor checks less
     assert "keep beat running" in site.command("doctor")
 
 
