@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from postroom import BatchWorker, Event, assign_queue, current_events, queue_json_publish_many
+from postroom.runtime import runtime
 from postroom.testing.room import Room
 from postroom.wire import headers as h
 from tests.consumer.stage import Stage
@@ -59,6 +60,14 @@ def test_events_that_are_done_never_run_again(stage: Stage, queue: str, do: str,
     assert sorted(stage.ns("sent")) == [n for n in range(size) if n != bad]
 
 
+@pytest.fixture
+def own_registry():
+    previous = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(previous)
+
+
+@pytest.mark.usefixtures("own_registry")
 def test_an_error_after_all_are_done_is_logged(postroom: Room, caplog: pytest.LogCaptureFixture) -> None:
     sent = []
 

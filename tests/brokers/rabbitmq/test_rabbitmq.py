@@ -338,7 +338,7 @@ def test_a_queue_works_without_its_dead_letters(broker: RabbitMQBroker, rabbit_n
 
 def test_a_queue_of_another_kind_is_refused(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     with pika.BlockingConnection(pika.URLParameters(rabbit_node.url)) as connection:
-        connection.channel().queue_declare(queue, durable=True)
+        connection.channel().queue_declare(queue, durable=True, arguments={"x-message-ttl": 60_000})
     with pytest.raises(NotPublished, match="exists in RabbitMQ with other properties"):
         broker.publish(queue, [message()], 0, 30)
     with pytest.raises(BrokerError, match="exists in RabbitMQ with other properties"):
