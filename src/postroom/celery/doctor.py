@@ -114,7 +114,7 @@ def _worker(app: Celery) -> Iterator[Finding]:
 
 
 def _control_commands() -> list[str]:
-    control = sys.modules.get("celery.worker.control")  # whoever adds a command has imported it
+    control = sys.modules.get("celery.worker.control")  # an application must import it to add a command
     commands = {} if control is None else control.Panel.data
     return [name for name, function in commands.items() if not function.__module__.startswith("celery.")]
 

@@ -22,7 +22,7 @@ from typing import (
 from postroom.errors import DeclarationError, PostroomError, WrongPayload, did_you_mean
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
 from postroom.queues.assign import assign_queue
-from postroom.queues.declaring import here, refuse
+from postroom.queues.declaring import here, name_after, refuse
 from postroom.queues.queue import Queue, QueueOptions
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.schedule_times import Missed, Schedule
@@ -229,10 +229,9 @@ def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]
     async def call_async(payload: Any) -> Any:
         return await call(payload)
 
-    worker: Any = call_async if inspect.iscoroutinefunction(function) else call
-    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
-        setattr(worker, attribute, getattr(function, attribute))
-    return worker  # type: ignore[no-any-return]
+    worker = call_async if inspect.iscoroutinefunction(function) else call
+    name_after(worker, function)
+    return worker
 
 
 def _check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:

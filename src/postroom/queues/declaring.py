@@ -87,6 +87,13 @@ def declares(what: str) -> Callable[[F], F]:
     return decorate
 
 
+def name_after(worker: Any, function: Callable[..., Any]) -> None:
+    """Gives a generated worker the name of the application's function. Unlike ``functools.wraps``, it leaves the
+    worker's own signature, from which its payload is read."""
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(worker, attribute, getattr(function, attribute))
+
+
 def refuse(error: DeclarationError, place: SourceLine) -> None:
     """Raises the error, or stores it if this process collects wrong declarations."""
     errors = current().registry.errors

@@ -11,7 +11,7 @@ from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.extensions.results.results import DEFAULT_RETENTION
 from postroom.queues import registry
 from postroom.queues.assign import AssignQueue, Options, assign_queue
-from postroom.queues.declaring import declares, here, refuse
+from postroom.queues.declaring import declares, here, name_after, refuse
 from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.runtime.attempt import current_attempt
@@ -79,8 +79,7 @@ class DeclareFlow(AssignQueue, frozen=True):
             return await run_async_flow(definition(), with_payload(event))
 
         worker: Any = consume_async if is_async else consume
-        for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
-            setattr(worker, attribute, getattr(target, attribute))
+        name_after(worker, target)
         worker.__annotations__, worker.function, worker.using = {"event": payload}, target, self.using
         declaration = structs.replace(self, using=None, retry_rules=rules, keep_results=None)
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
