@@ -260,3 +260,13 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Project]
 def local(tmp_path: Path) -> Project:
     """The same on SQLite only, for tests that do not depend on the broker."""
     return Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+
+
+@pytest.fixture
+def own_registry() -> Iterator[None]:
+    """Keeps the queues, workers and settings of a test away from other tests."""
+    from postroom.runtime import runtime
+
+    previous = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(previous)

@@ -6,7 +6,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from postroom import BatchWorker, Event, assign_queue, current_events, queue_json_publish_many
-from postroom.runtime import runtime
 from postroom.testing.room import Room
 from postroom.wire import headers as h
 from tests.consumer.stage import Stage
@@ -58,13 +57,6 @@ def test_events_that_are_done_never_run_again(stage: Stage, queue: str, do: str,
     stage.until(lambda: stage.dead(queue) and stage.empty(queue))
     assert stage.reasons(queue).keys() == {ids[bad]}
     assert sorted(stage.ns("sent")) == [n for n in range(size) if n != bad]
-
-
-@pytest.fixture
-def own_registry():
-    previous = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(previous)
 
 
 @pytest.mark.usefixtures("own_registry")

@@ -15,14 +15,8 @@ import pytest
 from postroom import Queue, Run, assign_queue, current_event, event_status, flow, job, queue_json_publish
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.job import JobOptions, PublishOptions
-from postroom.runtime import runtime
 
-
-@pytest.fixture(autouse=True)
-def own_registry():
-    snapshot = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(snapshot)
+pytestmark = pytest.mark.usefixtures("own_registry")
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """The event loop on which a test's async workers and lifespans run."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -25,18 +25,12 @@ from postroom import (
     on_buried,
     queue_json_publish,
 )
-from postroom.runtime import runtime
 from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room, open_room
 from testbed.postgres import Postgres
 
-
-@pytest.fixture(autouse=True)
-def _own_queues() -> Iterator[None]:
-    snapshot = runtime.swap(runtime.current().copy())
-    yield
-    runtime.swap(snapshot)
+pytestmark = pytest.mark.usefixtures("own_registry")
 
 
 @pytest.fixture
