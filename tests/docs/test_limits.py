@@ -57,7 +57,7 @@ def expected() -> dict[str, list[float]]:
         "unconfirmed": of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED")
         + of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED_BYTES", unit=MIB),
         "missed times": of("queues.schedule_times", "MAX_MISSED"),
-        "a [live event]": of("live.send", "MAX_EVENT_BYTES"),
+        "a [live event]": of("live.send", "MAX_EVENT_BYTES", "MAX_EVENT_DEPTH"),
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],
         "fields in": of("queues.queue", "MAX_SEARCH_FIELDS"),
         "values of": of("history.attempt", "MAX_VALUES", "MAX_VALUE_LENGTH"),

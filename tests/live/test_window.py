@@ -86,6 +86,17 @@ def test_what_is_no_json_is_no_event(body: bytes) -> None:
     assert Window().add(entry(0, body=body)) is None
 
 
+@pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"]\\"}\\\\":\n', b"}")])
+def test_the_limit_on_nesting_is_the_same_on_every_python(opening: bytes, closing: bytes) -> None:
+    assert Window().add(entry(0, body=opening * 900 + b"1" + closing * 900)) is not None
+    assert Window().add(entry(0, body=opening * 901 + b"1" + closing * 901)) is None
+
+
+@pytest.mark.parametrize("body", [b"[%s1]" % (b"{},[]," * 2000), b'"\\"%s"' % (b"[" * 2000)], ids=["wide", "text"])
+def test_many_brackets_are_not_deep_nesting(body: bytes) -> None:
+    assert Window().add(entry(0, body=body)) is not None
+
+
 def test_json_of_several_lines_is_sent_on_one() -> None:
     event = Window().add(entry(0, body=b'{\n  "a": 1\r\n}'))
     assert event is not None

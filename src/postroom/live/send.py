@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterable, Sequence
 from functools import cache
+from itertools import accumulate
 from typing import Any, Final
 
 from postroom.errors import PostroomError, WrongPayload
@@ -20,7 +21,11 @@ LATEST: Final = "postroom-latest"
 """The header for ``key``: a client that was away gets only the latest event of each key."""
 
 MAX_EVENT_BYTES: Final = 65_536
+MAX_EVENT_DEPTH: Final = 900
+"""Levels of nesting. Python's own limit differs between its versions, and is about 1,000 in the strictest."""
 MAX_AUDIENCE_LENGTH: Final = 128
+
+_NOT_BRACKETS: Final = bytes(byte for byte in range(256) if byte not in b"[]{}")
 
 
 def send_event(
@@ -103,7 +108,22 @@ def message_of(event: Any, to: str | Iterable[str], key: str | None = None, even
             f"a live event of {len(body):,} bytes as JSON; {MAX_EVENT_BYTES:,} is the limit: send an id, and let the"
             " page fetch the rest"
         )
+    if is_too_deep(body):
+        raise WrongPayload(
+            f"a live event is nested more than {MAX_EVENT_DEPTH} levels deep: send an id, and let the page fetch"
+            " the rest"
+        )
     return Message(event_id or new_id(), body, headers, time.time())
+
+
+def is_too_deep(body: bytes) -> bool:
+    """Returns whether this JSON has more than ``MAX_EVENT_DEPTH`` levels of arrays and objects."""
+    if body.count(b"[") + body.count(b"{") <= MAX_EVENT_DEPTH:
+        return False
+    without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    outside_strings = b"".join(without_escapes.split(b'"')[::2])
+    steps = (1 if bracket in b"[{" else -1 for bracket in outside_strings.translate(None, _NOT_BRACKETS))
+    return max(accumulate(steps, initial=0)) > MAX_EVENT_DEPTH
 
 
 def check_audiences(audiences: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from postroom.brokers.stream import Entry
 
-from .send import LATEST, MAX_EVENT_BYTES, TO
+from .send import LATEST, MAX_EVENT_BYTES, TO, is_too_deep
 
 REPEATS_WITHIN: Final = 20_000
 """An outbox may publish an event twice. The duplicate is dropped if it comes within this many entries."""
@@ -137,11 +137,12 @@ def _after(events: deque[StreamEvent], offset: int) -> Iterator[StreamEvent]:
 
 
 def _event(entry: Entry, position: str) -> StreamEvent | None:
-    """Parses an entry. Returns None if it has no audiences, or is too large or not JSON, as from another program."""
+    """Parses an entry. Returns None if it has no audiences, or is too large, too deep or not JSON, as from another
+    program."""
     to, key = entry.message.headers.get(TO), entry.message.headers.get(LATEST)
-    if not isinstance(to, str) or not to or len(entry.message.body) > MAX_EVENT_BYTES:
-        return None
     data = entry.message.body
+    if not isinstance(to, str) or not to or len(data) > MAX_EVENT_BYTES or is_too_deep(data):
+        return None
     try:
         data.decode()  # a browser closes the connection over text that is not UTF-8
         msgspec.json.decode(data, type=msgspec.Raw)
