@@ -224,26 +224,51 @@ def test_a_rate_limit_holds_up_no_other_task(local: Project) -> None:
     assert local.look(f"celery.{shop.queue}").delayed == 4
 
 
-@pytest.mark.parametrize("integration", [True, False])
-def test_sentry_reports_a_failure_once(local: Project, integration: bool) -> None:
+@pytest.mark.parametrize(
+    "integrations",
+    [
+        "auto_enabling_integrations=True",
+        "auto_enabling_integrations=False",
+        "default_integrations=False",
+        "default_integrations=False, integrations=[CeleryIntegration()]",
+        "default_integrations=False, integrations=[LoggingIntegration(event_level=logging.ERROR)]",
+    ],
+    ids=["all", "default", "none", "celery", "logging"],
+)
+def test_sentry_reports_a_failure_once(local: Project, integrations: str) -> None:
+    """An integration may have reported the exception, or the copy that Celery logs if it cannot be pickled."""
     shop = Shop(
         local,
         f"""
+        import logging
         import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
+        from sentry_sdk.integrations.logging import LoggingIntegration
 
         class Recorder(sentry_sdk.transport.Transport):
             def capture_envelope(self, envelope):
                 if event := envelope.get_event():
-                    record("sentry", event["exception"]["values"][-1]["type"])
+                    error = event["exception"]["values"][-1]
+                    record("sentry", error["type"], error["stacktrace"]["frames"][-1]["function"])
 
-        sentry_sdk.init("http://key@127.0.0.1/1", transport=Recorder, auto_enabling_integrations={integration})
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Recorder, {integrations})
 
         @app.task
         def fails():
+            try:
+                raise KeyError
+            except KeyError:
+                sentry_sdk.capture_exception()
             raise ValueError
+
+        @app.task
+        def unpicklable():
+            raise ValueError(lambda: None)
         """,
     )
-    shop.python("fails.delay()")
+    shop.python("fails.delay(); unpicklable.delay()")
     with shop.worker():
-        shop.until(shop.dead)
-    assert shop.records("sentry") == [["ValueError"]]
+        shop.until(lambda: len(shop.dead()) == 2)
+    reports = shop.records("sentry")
+    assert sorted(kind for kind, function in reports if function == "fails") == ["KeyError", "ValueError"]
+    assert [function for _, function in reports if function != "fails"] == ["unpicklable"]

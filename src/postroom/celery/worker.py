@@ -26,7 +26,7 @@ from .message import TaskMessage, body_of, headers_of, properties_of
 
 
 class TaskFailed(Bury):
-    """Buries a task whose failure Celery has logged, and so has reported to Sentry."""
+    """Buries a task whose failure Celery has handled. Sentry and the test helpers report its cause instead."""
 
     reported = True
 

@@ -3,8 +3,10 @@
 import logging
 import sys
 import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from postroom.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
@@ -14,6 +16,9 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message
 
 log = logging.getLogger("postroom")
+
+_captured: ContextVar[Iterable[BaseException]] = ContextVar("postroom_sentry_captured", default=())
+"""The latest exceptions that the SDK has captured during this delivery."""
 
 
 class Sentry(Extension):
@@ -26,16 +31,32 @@ class Sentry(Extension):
         if sdk is None:
             yield
             return
+        captured: deque[BaseException] = deque(maxlen=20)  # an exception keeps its frames in memory
+
+        def remember(report: Any, exc_info: Any) -> Any:
+            captured.append(exc_info[1])
+            return report
+
         with sdk.isolation_scope() as scope:
             scope.set_tag("queue", queue)
-            yield
+            scope.add_error_processor(remember)
+            token = _captured.set(captured)
+            try:
+                yield
+            finally:
+                _captured.reset(token)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Reports the error if the event is not retried: it has no attempt left, or it is a request. An error
-        with the attribute ``reported`` has reached Sentry through another integration."""
+        with the attribute ``reported`` stands for its cause, which another library has handled. That cause is
+        reported unless one of Sentry's integrations has captured it."""
         sdk = _initialised_sdk()
-        if sdk is None or getattr(error, "reported", False) is True:
+        if sdk is None:
             return
+        if getattr(error, "reported", False) is True:
+            if error.__cause__ is None or _is_captured(error.__cause__):
+                return
+            error = error.__cause__
         try:
             declared = registry.queue(queue)
             limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
@@ -62,6 +83,11 @@ class Sentry(Extension):
                 sdk.capture_message(f"{queue}: {h.text(message.headers, h.REASON)}", "error")
         except Exception:
             log.warning("the crash of %s %s was not reported to Sentry", queue, message.id, exc_info=True)
+
+
+def _is_captured(error: BaseException) -> bool:
+    """Compares tracebacks, because Celery logs a substitute with the same traceback if it cannot pickle the error."""
+    return any(each.__traceback__ is error.__traceback__ for each in _captured.get())
 
 
 def _initialised_sdk() -> Any:
