@@ -5,6 +5,7 @@ An extension overrides the hooks that it needs, and the core calls no others. On
     around_delivery
     ├── admit                       before the payload is decoded
     ├── wrap                        the composed handlers, and within them the worker
+    │   └── around_thread           if an async worker hands a call to a thread
     ├── on_result                   if somebody waits for what the worker has returned
     └── on_failure                  if any of the above has raised
 
@@ -132,6 +133,11 @@ class Extension:
 
     def around_delivery(self, queue: str) -> AbstractContextManager[object]:
         """Returns a context manager that surrounds everything that is done for an event or a batch."""
+        return nullcontext()
+
+    def around_thread(self) -> AbstractContextManager[object]:
+        """Returns a context manager for a call that async code hands to the loop's default executor, as with
+        ``asyncio.to_thread``. This method runs in the calling task, and the result is entered on the thread."""
         return nullcontext()
 
     def has_begun(self, queue: str, message: Message) -> bool:

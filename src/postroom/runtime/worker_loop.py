@@ -53,9 +53,13 @@ class WorkerLoop:
         if self._loop is None:
             import asyncio  # a process with only synchronous workers does not need it
 
+            from .loop_threads import LoopThreads
+
             with self._lock:
                 if self._loop is None:
-                    self._loop = asyncio.new_event_loop()
+                    loop = asyncio.new_event_loop()
+                    loop.set_default_executor(LoopThreads())
+                    self._loop = loop
                     self._start()
         return self._loop
 
