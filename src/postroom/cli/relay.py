@@ -37,7 +37,7 @@ def run(args: Any) -> None:
     if not outboxes:
         raise SettingsError(
             f"{app} has no outbox: outside Django, the setting outbox must name a function that opens a connection "
-            "to the database"
+            "to the database, or bind() must get its engine when the application is imported, before any lifespan"
         )
     if args.create_tables:
         for each in outboxes:

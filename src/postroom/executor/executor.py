@@ -2,6 +2,7 @@
 threads."""
 
 import faulthandler
+import logging
 import os
 import signal
 import socket
@@ -303,7 +304,7 @@ def _started(
         try:
             if not started:
                 stops.enter_context(around_serving(message.queues))
-            lifespans.start()
+            _start_lifespans(lifespans)
         except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
             channel.send(StartFailed(exception_text.of_start(error)))
             break
@@ -328,6 +329,26 @@ def _started(
         if not started:
             break
     return [], None
+
+
+def _start_lifespans(lifespans: Lifespans) -> None:
+    """Starts the lifespans, and warns if one of them names a database whose outbox no relay can find."""
+    was_relayed = not current().registry.lifespans or _needs_relay()
+    lifespans.start()
+    if not was_relayed and _needs_relay():
+        logging.getLogger("postroom").warning(
+            "a lifespan creates the application's engine, so `postroom relay` cannot find its outbox, where events "
+            "stay if a process is killed after its commit: create the engine and call bind() when the application "
+            'is imported, or name a function that opens a connection, as in configure(outbox="shop.database:connect")'
+        )
+
+
+def _needs_relay() -> bool:
+    if current().database is None and settings().outbox is None:
+        return False
+    from postroom.relay.sources import sources  # most executors do not need it
+
+    return any(source.used for source in sources())
 
 
 def _start(assignment: Assignment, threads: int | None) -> Started:

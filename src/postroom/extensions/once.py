@@ -32,6 +32,8 @@ class Once(Extension):
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the application has no database for the records, or one that cannot serve an
         async worker."""
+        if current().database is None and current().registry.lifespans:
+            return  # a lifespan may bind the database, so ``wrap`` decides
         with suppress(SettingsError):  # the application may create its engine when it starts
             _bridge(queue)
             _inbox(queue)
