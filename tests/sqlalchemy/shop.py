@@ -60,9 +60,9 @@ class Shop:
 
     def arrived(self) -> list[Any]:
         """Returns the payloads in the queue, once the background relay has nothing left to do."""
-        assert background_relay.of_process.settle("jobs", PATIENCE)
-        runtime.broker().declare("jobs")
-        return [json.loads(message.body) for message in runtime.broker().peek("jobs", 10_000)]
+        assert background_relay.of_process.settle(self.jobs.name, PATIENCE)
+        runtime.broker().declare(self.jobs.name)
+        return [json.loads(message.body) for message in runtime.broker().peek(self.jobs.name, 10_000)]
 
 
 @contextmanager

@@ -50,7 +50,7 @@ def call_together(app: FastAPI, paths: list[str]) -> list[int]:
 
 @on_both
 @pytest.mark.parametrize("with_app", [True, False])
-def test_an_async_dependency(shop: Shop, with_app: bool) -> None:
+def test_an_async_dependency(shop: Shop, with_app: bool, caplog: Any) -> None:
     app, sessions = FastAPI(), async_sessionmaker(shop.async_engine())
     bind(sessions, app=app if with_app else None)
     everyone = asyncio.Barrier(6)
@@ -74,6 +74,7 @@ def test_an_async_dependency(shop: Shop, with_app: bool) -> None:
 
     assert call_together(app, [f"/{number}" for number in range(6)]) == [200, 409] * 3
     assert sorted(shop.arrived()) == [0, 2, 4, 10, 12, 14, 20, 22, 24]
+    assert sum("bind(Session, app=app)" in each for each in caplog.messages) == (not with_app)
 
 
 def blocking_application(shop: Shop, requests: int) -> FastAPI:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import inspect
 import subprocess
 import sys
 import threading
@@ -10,19 +11,21 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
-from sqlalchemy import create_engine, event, select, text
+from sqlalchemy import Insert, create_engine, event, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from postroom import acancel_event, aqueue_json_publish, cancel_event, configure
+from postroom import acancel_event, aqueue_json_publish, around_publish, cancel_event, configure, job
+from postroom.errors import PostroomError
 from postroom.runtime import runtime
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import PATIENCE, eventually
-from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, opened
+from tests.sqlalchemy.shop import Base, Order, Shop, on_both, on_postgres, on_sqlite, opened
 
 
 @pytest.fixture
@@ -238,11 +241,14 @@ def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -
             await everyone.wait()
             await (session.rollback() if number % 2 else session.commit())
 
+    async def in_background() -> None:
+        await aqueue_json_publish(shop.jobs, 6)
+
     async def main() -> None:
         async with sessions() as session:
             session.add(Order())
             await asyncio.gather(*map(request, range(6)))
-            await asyncio.create_task(aqueue_json_publish(shop.jobs, 6))
+            await asyncio.create_task(in_background())
             await asyncio.to_thread(shop.publish, "a thread that works for this task")
             await aqueue_json_publish(shop.jobs, 7, outbox=False)
             await session.rollback()
@@ -251,7 +257,7 @@ def test_each_task_joins_its_own_session(shop: Shop, driver: str, caplog: Any) -
     assert sorted(shop.arrived()) == [0, 2, 4, 6, 7]
     assert runtime.broker().figures("jobs").delayed == 0
     (warning,) = caplog.messages
-    assert "a task publishes at once" in warning
+    assert "outside the open transaction of the code that started this task" in warning
 
 
 @on_sqlite
@@ -289,6 +295,10 @@ def test_the_thread_of_a_cancelled_publish_does_not_outlive_the_transaction(shop
     bind(sessions := async_sessionmaker(shop.async_engine()))
     started, go_on, done = threading.Event(), threading.Event(), threading.Event()
 
+    @around_publish  # middleware may block, so the publish needs a thread
+    def middleware(queue: str, messages: Any) -> Iterator[None]:
+        yield
+
     class Slow(ThreadPoolExecutor):
         def submit(self, call: Any) -> Any:  # type: ignore[override]
             future = super().submit(lambda: (started.set(), go_on.wait(PATIENCE), call()))
@@ -310,3 +320,120 @@ def test_the_thread_of_a_cancelled_publish_does_not_outlive_the_transaction(shop
 
     asyncio.run(main())
     assert shop.arrived() == []
+
+
+@on_both
+@pytest.mark.parametrize("commits", [True, False])
+def test_gather_and_wait_for_join_the_callers_session(shop: Shop, commits: bool, caplog: Any) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine()))
+
+    @job
+    def receipt() -> None:
+        pass
+
+    async def main() -> None:
+        async with sessions() as session:
+            await asyncio.gather(aqueue_json_publish(shop.jobs, 1), receipt.aenqueue())
+            await asyncio.wait_for(aqueue_json_publish(shop.jobs, 2), PATIENCE)
+            session.add(Order())
+            await (session.commit() if commits else session.rollback())
+
+    asyncio.run(main())
+    assert (shop.arrived(), caplog.messages) == ([1, 2] if commits else [], [])
+    shop.jobs = receipt.queue
+    assert len(shop.arrived()) == commits
+
+
+@on_sqlite
+def test_a_publish_that_is_awaited_after_its_transaction(shop: Shop) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine()))
+
+    async def main() -> None:
+        async with sessions.begin():
+            committed = aqueue_json_publish(shop.jobs, "committed")
+        await asyncio.create_task(committed)
+        async with sessions() as session:
+            rolled_back = aqueue_json_publish(shop.jobs, "rolled back")
+            await session.rollback()
+        with pytest.raises(PostroomError, match="the transaction ended before the event could join it"):
+            await asyncio.create_task(rolled_back)
+
+    asyncio.run(main())
+    assert shop.arrived() == ["committed"]
+
+
+def test_the_async_functions_still_look_like_coroutine_functions(own_registry: None) -> None:
+    @job
+    def receipt() -> None:
+        pass
+
+    for function in (aqueue_json_publish, acancel_event, receipt.aenqueue):
+        assert inspect.iscoroutinefunction(function)
+    with mock.patch("postroom.aqueue_json_publish", autospec=True, return_value="id") as patched:
+        assert asyncio.run(patched("jobs", 1)) == "id"
+    with pytest.warns(RuntimeWarning, match="'receipt.aenqueue' was never awaited"):
+        receipt.aenqueue()
+
+
+@on_both
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_listeners_of_an_async_session_may_publish(shop: Shop, driver: str) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine(driver)))
+
+    async def place_order(email: str) -> None:
+        async with sessions.begin() as session:
+            for name in ("before_commit", "after_flush", "after_commit"):
+                event.listen(session.sync_session, name, lambda *_, name=name: shop.publish(name))
+            event.listen(session.sync_session, "before_flush", lambda *_: shop.publish("at once", outbox=False))
+            event.listen(session.sync_session, "before_flush", lambda *_: cancel_event(shop.jobs, shop.publish(0)))
+            session.add(Order(email=email))
+
+    asyncio.run(place_order("ada"))
+    with pytest.raises(IntegrityError):
+        asyncio.run(place_order("ada"))
+    assert sorted(shop.arrived()) == ["after_commit", "after_flush", "at once", "at once", "before_commit"]
+
+
+@on_both
+@pytest.mark.parametrize("explicit", [False, True])
+@pytest.mark.parametrize("routing", ["binds", "by the statement", "by the model"])
+def test_a_session_with_several_engines_is_joined(shop: Shop, routing: str, explicit: bool) -> None:
+    replica = create_engine("sqlite://")
+
+    class ByStatement(Session):
+        def get_bind(self, mapper: Any = None, *, clause: Any = None, bind: Any = None, **_: Any) -> Any:
+            return bind or (shop.engine if self._flushing or isinstance(clause, Insert) else replica)
+
+    class ByModel(Session):
+        def get_bind(self, mapper: Any = None, *, bind: Any = None, **_: Any) -> Any:
+            return bind or (replica if mapper is None else shop.engine)
+
+    sessions = {
+        "binds": sessionmaker(replica, binds={Base: shop.engine}),
+        "by the statement": sessionmaker(class_=ByStatement),
+        "by the model": sessionmaker(class_=ByModel),
+    }[routing]
+    bind(shop.engine)
+    for ending in ("rollback", "commit"):
+        with sessions() as session:
+            shop.publish(f"before the write, {ending}")
+            session.add(Order())
+            if explicit:
+                session.flush()
+                shop.publish(f"explicit, {ending}", connection=session)
+            getattr(session, ending)()
+    assert shop.arrived() == ["before the write, commit", "explicit, commit"][: 1 + explicit]
+
+
+@on_sqlite
+def test_a_transaction_of_another_engine_is_reported_at_the_publish(shop: Shop, caplog: Any) -> None:
+    bind(shop.engine)
+    with Session(create_engine(shop.url)) as other:
+        other.execute(select(Order))
+        shop.publish("beside a reader")
+        assert caplog.messages == []
+        other.add(Order())
+        event_id = shop.publish("beside a writer")
+    (warning,) = caplog.messages
+    assert warning.startswith(f"the event {event_id} for queue 'jobs' takes effect at once")
+    assert "a session whose engine was not passed to bind()" in warning

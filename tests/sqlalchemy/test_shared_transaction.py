@@ -4,7 +4,7 @@ import asyncio
 import gc
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from itertools import count
 from types import FrameType
@@ -13,7 +13,7 @@ from typing import Any
 import flask
 import pytest
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import create_engine, event, insert, select
+from sqlalchemy import create_engine, event, func, insert, select, text
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import await_only
@@ -120,6 +120,43 @@ def test_sessions_may_commit_in_any_order(app: Ledger) -> None:
             second.commit()
 
     holds(app, act, [0, 1, 2])
+
+
+@everywhere
+def test_a_session_that_reads_with_any_statement_is_no_writer(app: Ledger) -> None:
+    read = text("WITH own AS (SELECT number FROM ledger_entry) SELECT * FROM own")
+
+    def act() -> None:
+        app.new_session().execute(read).all()  # it is left open
+        with app.new_session() as reader:
+            reader.execute(select(Entry).with_for_update()).all()
+            add(app.session(), 1)
+            reader.execute(read).all()
+            with app.session().begin_nested():
+                reader.close()
+                add(app.session(), 2)
+
+    holds(app, act, [1, 2])
+
+
+@pytest.mark.parametrize("app", DRIVERS[2:4], indirect=True)
+def test_a_write_inside_a_select_is_a_write(app: Ledger) -> None:
+    insertion = "INSERT INTO ledger_entry (number, note) VALUES (9, '') RETURNING number"
+    app.sql(f"CREATE OR REPLACE FUNCTION book() RETURNS integer LANGUAGE sql AS $${insertion}$$")
+
+    def act() -> None:
+        add(app.session(), 1)
+        with app.new_session() as other:
+            other.execute(select(func.book()))
+
+    with pytest.raises(PostroomError, match="neither committed nor closed"):
+        once(app, lambda: app.new_session().execute(select(func.book())))
+    with app.new_session() if not app.is_async else nullcontext() as early:
+        if early is not None:
+            early.execute(select(Entry))
+            with pytest.raises(PostroomError, match="in use before the transaction began"):
+                once(app, lambda: early.execute(select(func.book())))
+    holds(app, act, [1])
 
 
 def undoes_a_commit(app: Ledger) -> None:

@@ -1,9 +1,10 @@
 """The installed app. It imports ``queues`` of every app at the start, and ``workers`` where they are needed."""
 
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, nullcontext
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import nullcontext
 from types import ModuleType
-from typing import NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import AppConfig, apps
@@ -13,6 +14,7 @@ from django.db.models.signals import post_migrate
 from postroom.errors import DeclarationError
 from postroom.queues.discovery import load_celery, load_submodule
 from postroom.runtime.runtime import current
+from postroom.wire.message import Message
 
 from . import database_broker, manage
 from .inbox import Inbox
@@ -56,14 +58,31 @@ class DjangoDatabase:
     open_transactions = staticmethod(open_transactions)
     broker_url = staticmethod(database_broker.url_of)
 
+    async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
+        await asyncio.to_thread(publish_in_transaction, queue, messages, delay, None)
+
+    def bind_in(self, session: object) -> None:
+        """Returns None, because Django's databases have no engines."""
+
     def prepare(self, transaction: object) -> None:
         """Does nothing, because ``connection=`` takes no connection of Django's."""
 
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         return act  # Django has no transactions in async code
 
-    def around_step(self) -> AbstractContextManager[object]:
+    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        return start()
+
+    def can_wait(self) -> bool:
+        return False
+
+    def call_blocking(self, act: Callable[[], T]) -> T:
+        return act()
+
+    def around_step(self) -> nullcontext[None]:
         return nullcontext()
+
+    around_async_step = around_step
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(act)()

@@ -1,7 +1,7 @@
 """The decorator ``@job``, which declares a queue for the arguments of a function, and the function as its worker."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from importlib import import_module
@@ -20,7 +20,8 @@ from typing import (
 )
 
 from postroom.errors import DeclarationError, PostroomError, WrongPayload, did_you_mean
-from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_on_a_loop
+from postroom.publish.at_call import coroutine_function, in_callers_transaction
+from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
 from postroom.queues.assign import assign_queue
 from postroom.queues.declaring import here, name_after, refuse
 from postroom.queues.queue import Queue, QueueOptions
@@ -82,11 +83,16 @@ class Enqueuer(Generic[P]):
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Publishes a call of the job, and returns the event's id. Raises the errors of ``queue_json_publish``."""
         if self._options.get("connection") is None:
-            refuse_on_a_loop(f"{self._queue.name}.enqueue", "aenqueue")
+            refuse_async(f"{self._queue.name}.enqueue", "aenqueue", None)
         return queue_json_publish(self._queue, self._payload(args, kwargs), **self._options)
 
-    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
+    @coroutine_function
+    def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
         """Publishes like ``enqueue``, from async code."""
+        name = f"{self._queue.name}.aenqueue"
+        return in_callers_transaction(partial(self._aenqueue, args, kwargs), self._options, name)
+
+    async def _aenqueue(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
         options = dict(self._options)
         if options.pop("using", None) is not None:
             raise PostroomError(

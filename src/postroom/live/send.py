@@ -7,6 +7,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from postroom.errors import PostroomError, WrongPayload
+from postroom.publish.at_call import joins_at_call
 from postroom.publish.publish import asend, refuse_async, refuse_on_a_loop, send
 from postroom.wire.codec import Codec
 from postroom.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
@@ -53,6 +54,7 @@ def send_event(
     return message.id
 
 
+@joins_at_call
 async def asend_event(
     event: Any,
     *,

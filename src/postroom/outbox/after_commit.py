@@ -50,7 +50,7 @@ def wake_after_commit(transaction: Transaction) -> None:
         if transaction.is_async and (its := core.get_transaction()) is not None:
             _watch(core, lambda: bool(its.is_active), wakes)
     elif transaction.is_async:
-        _watch(connection, lambda: _in_transaction(connection), wakes)
+        _watch(connection, lambda: bool(is_in_transaction(connection)), wakes)
     elif getattr(getattr(connection, "info", None), "transaction_status", None) == IDLE:
         _wake(wakes)
 
@@ -140,9 +140,15 @@ def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
     look()
 
 
-def _in_transaction(connection: Any) -> bool:
-    if hasattr(connection, "pgconn"):
+def is_in_transaction(connection: Any) -> bool | None:
+    """Returns whether a driver's connection is in a transaction, or None if the driver does not tell. It sends
+    nothing, and a closed connection is in none."""
+    if hasattr(connection, "in_transaction"):  # SQLite
+        return bool(connection.in_transaction)
+    if hasattr(getattr(connection, "info", None), "transaction_status"):
         return bool(not connection.closed and connection.info.transaction_status != IDLE)
+    if not hasattr(connection, "is_in_transaction"):
+        return None
     try:
         return bool(not connection.is_closed() and connection.is_in_transaction())
     except sys.modules["asyncpg"].InterfaceError:  # it is back in its pool

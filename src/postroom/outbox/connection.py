@@ -5,9 +5,9 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
-from postroom.brokers.transactions import ConnectionTarget
+from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.errors import OutboxError, PostroomError
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message
@@ -19,6 +19,9 @@ from .rows import Transaction, insert, place_of
 
 T = TypeVar("T")
 
+OWN_STATEMENT: Final = "postroom_statement"
+"""The execution option by which listeners of SQLAlchemy recognise Postroom's own statements."""
+
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
 
@@ -27,20 +30,25 @@ def write(connection: Any, queue: str, messages: Sequence[Message], delay: float
     join(connection, lambda transaction: insert(transaction, queue, messages, delay))
 
 
-def join(connection: Any, act: Callable[[Transaction], T], bind: Any = None) -> T:
-    """Calls ``act`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session. ``bind``
-    chooses among the engines of a session. ``connection`` may also be the transaction that ``ajoin`` has passed on.
+def join(connection: Any, act: Callable[[Transaction], T]) -> T:
+    """Calls ``act`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session.
+    ``connection`` may also be the transaction that ``ajoin`` has passed on.
 
     Raises PostroomError for any other object, and OutboxError if the database has no outbox. Other errors of the
     driver pass through.
     """
     if isinstance(connection, Transaction):
         return act(connection)
-    transaction = _of_sqlalchemy(connection, bind)
+    transaction = _of_sqlalchemy(connection)
     if transaction is not None and transaction.is_async:
         # This is inside ``run_sync`` or an event of SQLAlchemy, on the thread of the event loop.
-        result: T = sys.modules["sqlalchemy.util"].await_only(_lend(transaction, _in_greenlet(transaction), act))
-        return result
+        from .lending import lend_from_greenlet  # it imports asyncio
+
+        run_async = transaction.core.connection.dbapi_connection.run_async
+        with _writing(transaction):
+            return lend_from_greenlet(
+                transaction.execute, lambda it: run_async(lambda _: it), partial(_with_loan, act, transaction)
+            )
     transaction = transaction or _of_driver(connection)
     with _writing(transaction):
         return _prepared(act, transaction)
@@ -79,12 +87,13 @@ def is_async(connection: Any) -> bool:
 async def _lend(transaction: Transaction, execute: _AsyncExecute, act: Callable[[Transaction], T]) -> T:
     from .lending import lend  # it imports asyncio
 
-    def on_thread(blocking: Callable[[str, Sequence[Any]], int]) -> T:
-        transaction.execute = blocking
-        return _prepared(act, transaction)
-
     with _writing(transaction):
-        return await lend(execute, on_thread)
+        return await lend(execute, partial(_with_loan, act, transaction))
+
+
+def _with_loan(act: Callable[[Transaction], T], transaction: Transaction, execute: Execute) -> T:
+    transaction.execute = execute
+    return _prepared(act, transaction)
 
 
 def _prepared(act: Callable[[Transaction], T], transaction: Transaction) -> T:
@@ -169,10 +178,11 @@ async def _on_psycopg(connection: Any, statement: str, values: Sequence[Any]) ->
 # SQLAlchemy
 
 
-def _of_sqlalchemy(given: Any, bind: Any = None) -> Transaction | None:
+def _of_sqlalchemy(given: Any) -> Transaction | None:
     if _is_of(given, "sqlalchemy.orm", "scoped_session"):
         given = given()
     if _is_of(given, "sqlalchemy.orm", "Session"):
+        bind = None if (database := current().database) is None else database.bind_in(given)
         connection = given.connection(None if bind is None else {"bind": bind})
     elif _is_of(given, "sqlalchemy", "Connection"):
         connection = given
@@ -187,7 +197,7 @@ def _of_sqlalchemy(given: Any, bind: Any = None) -> Transaction | None:
         # named parameters work with every driver.
         named = {f"value{number}": value for number, value in enumerate(values)}
         text = sys.modules["sqlalchemy"].text(statement % tuple(f":{name}" for name in named))
-        return int(connection.execute(text, named).rowcount)
+        return int(connection.execute(text, named, execution_options={OWN_STATEMENT: "events"}).rowcount)
 
     drivers = connection.connection.driver_connection
     if getattr(getattr(drivers, "pgconn", None), "pipeline_status", 0) and not connection.dialect.is_async:
@@ -202,7 +212,3 @@ def _of_sqlalchemy(given: Any, bind: Any = None) -> Transaction | None:
         transaction = Transaction(place, Dialect(vendor), execute, is_async=connection.dialect.is_async)
     transaction.connection, transaction.core = given, connection
     return transaction
-
-
-def _in_greenlet(transaction: Transaction) -> _AsyncExecute:
-    return partial(sys.modules["sqlalchemy.util"].greenlet_spawn, transaction.execute)

@@ -4,9 +4,10 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import closing
 from contextvars import copy_context
-from functools import cache
-from typing import Any, Final, TypeVar
+from functools import cache, partial
+from typing import Any, Final, Generic, TypeVar
 
 from postroom.brokers.transactions import Execute
 
@@ -24,34 +25,68 @@ async def lend(execute: Callable[[str, Sequence[Any]], Awaitable[int]], act: Cal
 
     The calling task runs each statement. So if it is cancelled, the driver sees that as for any other statement, and
     no further one reaches the connection."""
-    loop = asyncio.get_running_loop()
-    requests: asyncio.Queue[_Request | None] = asyncio.Queue()
-    answers: list[Future[int]] = []
-    is_over = False
-
-    def blocking(statement: str, values: Sequence[Any]) -> int:
-        answer: Future[int] = Future()
-        answers.append(answer)  # before the check, so that the task cannot end unnoticed between the two
-        if is_over:
-            raise CancelledError
-        loop.call_soon_threadsafe(requests.put_nowait, (statement, values, answer))
-        return answer.result()
-
-    done = loop.run_in_executor(_threads(os.getpid()), copy_context().run, act, blocking)
-    done.add_done_callback(lambda _: requests.put_nowait(None))
-    try:
-        while (request := await requests.get()) is not None:
+    with closing(loan := _Loan(act)):
+        while (request := await loan.next_request()) is not None:
             statement, values, answer = request
             try:
                 answer.set_result(await execute(statement, values))
             except Exception as error:  # noqa: BLE001 - raised in the thread, and from there here
                 answer.set_exception(error)
-        return done.result()
-    finally:
-        is_over = True
-        done.cancel()
-        for answer in answers:
-            answer.cancel()
+        return loan.result()
+
+
+def lend_from_greenlet(execute: Execute, wait: Callable[[Awaitable[Any]], Any], act: Callable[[Execute], T]) -> T:
+    """Does what ``lend`` does, for blocking code that SQLAlchemy runs on an event loop, where it can ``wait``."""
+    with closing(loan := _Loan(act)):
+        while (request := wait(loan.next_request())) is not None:
+            statement, values, answer = request
+            try:
+                answer.set_result(execute(statement, values))
+            except Exception as error:  # noqa: BLE001 - raised in the thread, and from there here
+                answer.set_exception(error)
+        return loan.result()
+
+
+class _Loan(Generic[T]):
+    """The call of ``act`` on another thread, which asks the event loop to run its statements."""
+
+    def __init__(self, act: Callable[[Execute], T]) -> None:
+        self._act, self._context = act, copy_context()
+        self._requests: asyncio.Queue[_Request | None] = asyncio.Queue()
+        self._answers: list[Future[int]] = []
+        self._done: Future[T] | None = None
+        self._is_over = False
+
+    async def next_request(self) -> _Request | None:
+        """Returns the next statement, or None once ``act`` has ended. The first call starts the thread."""
+        if self._done is None:
+            loop = asyncio.get_running_loop()
+
+            def put(request: _Request | None) -> None:
+                if not self._is_over:
+                    loop.call_soon_threadsafe(self._requests.put_nowait, request)
+
+            self._done = _threads(os.getpid()).submit(self._context.run, self._act, partial(self._execute, put))
+            self._done.add_done_callback(lambda _: put(None))
+        return await self._requests.get()
+
+    def result(self) -> T:
+        assert self._done is not None
+        return self._done.result()
+
+    def close(self) -> None:
+        self._is_over = True
+        for future in [self._done, *self._answers]:
+            if future is not None:
+                future.cancel()
+
+    def _execute(self, put: Callable[[_Request], object], statement: str, values: Sequence[Any]) -> int:
+        answer: Future[int] = Future()
+        self._answers.append(answer)  # before the check, so that the task cannot end unnoticed between the two
+        if self._is_over:
+            raise CancelledError
+        put((statement, values, answer))
+        return answer.result()
 
 
 @cache

@@ -11,6 +11,7 @@ from postroom.runtime.runtime import broker, current
 from postroom.wire import headers
 from postroom.wire.message import may_be_id
 
+from .at_call import joins_at_call
 from .publish import asend, headers_of, in_thread, message_of, refuse_async
 
 
@@ -42,9 +43,12 @@ def cancel_event(
     cancel: Callable[[], bool | None] = partial(_cancel, request)
     for extension in reversed(current().extensions.select(Extension.cancel, names)):
         cancel = partial(extension.cancel, request, cancel)
+    if connection is None and (database := current().database) is not None and database.can_wait():
+        return database.call_blocking(database.for_thread(cancel))
     return cancel()
 
 
+@joins_at_call
 async def acancel_event(
     queue: Queue[Any] | str, event_id: str, *, running: bool = False, connection: Any = None
 ) -> bool | None:

@@ -20,6 +20,8 @@ from postroom.threads import serving, start
 from postroom.wire import headers as h
 from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
 
+from .at_call import joins_at_call
+
 P = TypeVar("P")
 T = TypeVar("T")
 
@@ -84,6 +86,7 @@ def queue_json_publish(
     return message.id
 
 
+@joins_at_call
 async def aqueue_json_publish(
     queue: Queue[P] | str,
     payload: P,
@@ -143,6 +146,7 @@ def queue_json_publish_many(
     return [message.id for message in messages]
 
 
+@joins_at_call
 async def aqueue_json_publish_many(
     queue: Queue[P] | str,
     payloads: Iterable[P],
@@ -338,9 +342,11 @@ def refuse_on_a_loop(name: str, twin: str) -> None:
 
 def refuse_async(name: str, twin: str, connection: Any) -> None:
     """Raises PostroomError if the caller should await ``twin``: the connection is async, or there is none and an
-    event loop runs. A blocking connection of the caller's own may block the loop."""
+    event loop runs. A blocking connection of the caller's own may block the loop, and a listener of an async session
+    can wait without blocking it."""
     if connection is None:
-        refuse_on_a_loop(name, twin)
+        if (database := current().database) is None or not database.can_wait():
+            refuse_on_a_loop(name, twin)
         return
     from postroom.outbox.connection import is_async  # only programs with an outbox need this
 
@@ -355,7 +361,10 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
 
 async def asend(queue: str, messages: Sequence[Message], delay: float, outbox: bool, connection: Any) -> None:
     """Calls ``send`` from async code."""
-    await in_thread(partial(send, queue, messages, delay, outbox, None), connection, outbox)
+    if connection is None and outbox and (database := current().database) is not None:
+        await database.apublish(queue, messages, delay)
+    else:
+        await in_thread(partial(send, queue, messages, delay, outbox, None), connection, outbox)
 
 
 async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
@@ -398,6 +407,8 @@ def send(
             if outbox
             else "outbox=False publishes at once, whatever transaction is open: leave out using="
         )
+    elif (database := current().database) is not None:
+        database.call_blocking(partial(publish_now, queue, messages, delay))
     else:
         publish_now(queue, messages, delay)
 

@@ -23,7 +23,7 @@ from postroom.settings import (
 )
 from postroom.url import checked_namespace, in_namespace
 
-from .database import ApplicationDatabase
+from .database import NAME_THE_URL, ApplicationDatabase
 
 _versions = itertools.count()
 
@@ -160,7 +160,7 @@ class Configuration:
         if self.database is None:
             raise SettingsError(
                 'the broker "database" is that of a Django project, or the one passed to postroom.sqlalchemy.bind(); '
-                "without either, write postgresql://user@host/database"
+                f"without either, write postgresql://user@host/database. {NAME_THE_URL}"
             )
         return self.database.broker_url(unquoted(broker).partition(":")[2])
 

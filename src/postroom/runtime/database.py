@@ -4,8 +4,8 @@ results.
 ``postroom.django`` and ``postroom.sqlalchemy`` implement it. In other programs ``Runtime.database`` is None.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Final, Protocol, TypeVar
 
 from postroom.brokers.base import ResultsTable
@@ -15,6 +15,12 @@ T = TypeVar("T")
 
 HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app postroom.django"
 """The advice in errors of features that need the application's database."""
+
+NAME_THE_URL: Final = (
+    "A consumer needs its broker before any lifespan runs. So if a lifespan creates the engine, name the broker by "
+    'its URL, as in configure(broker="postgresql://user@host/database")'
+)
+"""The advice in errors about the broker ``database``."""
 
 
 class Inbox(Protocol):
@@ -59,6 +65,9 @@ class ApplicationDatabase(Protocol):
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         """Publishes as part of the open transaction, or at once if there is none."""
 
+    async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
+        """Publishes as part of the calling task's transaction, without blocking the event loop."""
+
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
 
@@ -68,12 +77,27 @@ class ApplicationDatabase(Protocol):
     def prepare(self, transaction: Any) -> None:
         """Receives the ``outbox.rows.Transaction`` of a ``connection=`` before anything is written to it."""
 
+    def bind_in(self, session: Any) -> Any:
+        """Returns the engine or connection by which a session of SQLAlchemy reaches this database, or None."""
+
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
         """Returns a function that calls ``act`` on any thread as part of the calling task's transaction."""
+
+    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        """Returns a coroutine that awaits ``start()`` in any task as part of the caller's transaction."""
+
+    def can_wait(self) -> bool:
+        """Returns whether this is blocking code on an event loop, in which ``call_blocking`` lets the loop go on."""
+
+    def call_blocking(self, act: Callable[[], T]) -> T:
+        """Calls a blocking function: on another thread where ``can_wait`` is true, and otherwise directly."""
 
     def around_step(self) -> AbstractContextManager[object]:
         """Returns a context manager for a step of a flow. At its end no event of the step waits any longer, unless
         its transaction has uncommitted changes."""
+
+    def around_async_step(self) -> AbstractAsyncContextManager[object]:
+        """Returns the same for a step of an async flow."""
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         """Calls a blocking function from an async worker, on a thread where it may use the databases."""

@@ -1,23 +1,29 @@
 """The application's engines and session factories, as they were passed to ``bind``."""
 
+import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import URL, Connection, Engine, create_engine
-from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy import URL, Connection, Engine, create_engine, event, insert, table
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from postroom.errors import SettingsError
+from postroom.outbox.dialect import OUTBOX
+
+from .internals import binds_of, engines_by_app
+from .writes import writes_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # they need greenlet, which is optional
 
 _BLOCKING_DRIVERS: Final = {"postgresql": "psycopg", "sqlite": "pysqlite", "mysql": "pymysql", "mariadb": "pymysql"}
 _ONLY_ASYNCPG: Final = ("prepared_statement_cache_size", "statement_cache_size", "command_timeout", "async_fallback")
+_A_WRITE: Final = insert(table(OUTBOX))
 
 
 class Binding:
@@ -32,6 +38,8 @@ class Binding:
         self._sync: Any = None
         self._async: Any = None
         self._derived: dict[URL, Engine] = {}
+        self._for_outbox: dict[Engine, Engine] = {}
+        self.has_warned_of_app = False
         for source in sources:
             is_async = _is_async(source, "AsyncEngine", "async_sessionmaker", "async_scoped_session") or (
                 isinstance(source, sessionmaker) and hasattr(source.class_, "sync_session_class")
@@ -91,6 +99,19 @@ class Binding:
         return self._derived.get(url) or self._derived.setdefault(url, _derive(url))
 
     @property
+    def outbox_engine(self) -> Engine:
+        """The blocking engine with a pool of its own. Requests wait for the outbox while they have a connection, so
+        they may have emptied the application's pool."""
+        its = self.blocking_engine
+        if self._sync is None or self.is_in_memory:
+            return its
+        if (own := self._for_outbox.get(its)) is None:
+            new = Engine(its.pool.recreate(), its.dialect, its.url, execution_options=its.get_execution_options())
+            own = self._for_outbox.setdefault(its, new)
+            event.listen(its, "engine_disposed", partial(_dispose_too, own, os.getpid()))
+        return own
+
+    @property
     def is_in_memory(self) -> bool:
         """Whether the database is one of SQLite in memory, which other connections do not see."""
         return _in_memory(self.url)
@@ -128,6 +149,10 @@ class Binding:
         factory: Callable[..., AsyncSession] = getattr(self._async, "session_factory", self._async)
         return factory(**options)
 
+    def scoped_sessions(self) -> list[Any]:
+        """Returns the bound scoped sessions, except that of Flask-SQLAlchemy, whose scope is the app context."""
+        return [each for each in (self._sync, self._async) if each is not self.flask_db and hasattr(each, "registry")]
+
     def sessions_in_scope(self, create: bool) -> list[Session]:
         """Returns the sessions that the bound scoped sessions have here. With ``create``, missing ones are made."""
         found = []
@@ -145,13 +170,13 @@ class Binding:
         return any(connection.engine.pool is engine.pool for engine in self._engines())
 
     def bind_in(self, session: Session) -> Engine | Connection | None:
-        """Returns the engine or connection by which a session reaches the bound database, or None."""
-        try:
-            binds = [session.get_bind()]
-        except (UnboundExecutionError, AssertionError, TypeError, AttributeError, RuntimeError):
-            binds = []  # it chooses by the model, or belongs to a Flask application that is not the current one
-        binds += getattr(session, "binds", {}).values()
-        return next((each for each in binds if each is not None and self.owns(each)), None)
+        """Returns the connection or engine by which a session reaches the bound database, or None. That is the one
+        that it has taken, or else the one to which it says that it would send a write."""
+        return next((each for each in binds_in(session) if self.owns(each)), None)
+
+    def may_route_here(self, session: Session) -> bool:
+        """Returns whether a session chooses its engine by rules of its own, which may lead here for a later write."""
+        return type(session).get_bind is not Session.get_bind
 
     def dispose(self, close: bool) -> None:
         """Empties the pools. Without ``close`` the connections are left to the process that has opened them."""
@@ -175,13 +200,29 @@ class Binding:
     def _blocking_bind(self) -> Any:
         if self.flask_db is None:
             return _bind_of(self._sync)
-        # The public attribute ``engine`` needs an application context, which Postroom's own threads do not have.
-        by_app, flask = self._sync._app_engines, sys.modules["flask"]
+        by_app, flask = engines_by_app(self._sync), sys.modules["flask"]
         here = flask.current_app._get_current_object() if flask.has_app_context() else None
         for app in (here, self._app, *reversed(list(by_app))):
             if app is not None and None in by_app.get(app, ()):
                 return by_app[app][None]
         raise SettingsError("the bound Flask-SQLAlchemy has no default database yet: call db.init_app(app) first")
+
+
+def binds_in(session: Session) -> Iterator[Engine | Connection]:
+    """Yields the connections that a session has taken, and then the engines that it may use."""
+    yield from (mark.connection for mark in writes_of(session).marks if not mark.connection.closed)
+    for question in (partial(session.get_bind, clause=_A_WRITE), session.get_bind):
+        try:
+            bind = question()
+        except Exception:  # noqa: BLE001, S112 - it needs a model, a shard or an app context, and may raise anything
+            continue
+        if bind is not None:
+            yield bind
+    yield from binds_of(session)
+
+
+def _dispose_too(engine: Engine, process: int, _: Engine) -> None:
+    engine.dispose(close=process == os.getpid())
 
 
 def _is_async(source: object, *classes: str) -> bool:
@@ -198,8 +239,12 @@ def _bind_of(source: Any) -> Any:
     """Returns the engine or connection of a source."""
     factory = getattr(source, "session_factory", source)
     its = factory.kw.get("bind") if hasattr(factory, "kw") else factory
+    if its is None and len(engines := set((factory.kw.get("binds") or {}).values())) == 1:
+        (its,) = engines
     if not hasattr(its, "dialect"):
-        raise SettingsError("the bound session factory has no engine: give it one, or pass the engine to bind()")
+        raise SettingsError(
+            "the bound session factory has no engine, or several: give it one, or pass the engine to bind()"
+        )
     return its
 
 

@@ -3,12 +3,11 @@
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from sqlalchemy import util
 from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
@@ -21,18 +20,21 @@ from postroom.pasted import OWN_FILE
 from postroom.publish.publish import deliver, surrounded
 from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source
-from postroom.runtime.database import Bridge, Inbox
+from postroom.runtime.database import NAME_THE_URL, Bridge, Inbox
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.settings import Settings
 from postroom.wire.message import Message
 
-from . import held, scopes, sessions
+from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions
 from .binding import Binding
 from .inbox import SQLAlchemyInbox
 from .outbox import Outbox
 from .results import SQLAlchemyResults
+from .sessions import Scope, Use
 from .tracking import track_sessions
+from .version import refuse_old_version
+from .writes import writes_of
 
 T = TypeVar("T")
 
@@ -45,26 +47,32 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
       sessions of its engine count, also those that no factory has made.
     - ``other``: for an application that has both, the blocking counterpart of an async source. Without one,
       Postroom's own threads connect with the async engine's URL, but without its ``connect_args``.
-    - ``app``: the application of FastAPI or Starlette, which is required if a blocking dependency opens sessions. A
-      Flask application is needed only if ``db`` serves several.
+    - ``app``: the application of FastAPI or Starlette, so that Postroom can store a request's events before its
+      response starts. A Flask application is needed only if ``db`` serves several.
 
     It connects to nothing, and a later call replaces the earlier one. Raises SettingsError.
     """
+    refuse_old_version()
     runtime = current()
     if runtime.database is not None and not isinstance(runtime.database, SQLAlchemyDatabase):
         raise SettingsError("bind() is for programs without Django: here, pass the session as connection=")
     binding = Binding([source] if other is None else [source, other], app)
-    scopes.follow_requests(app)
+    if (flask := sys.modules.get("flask")) is not None:
+        on_flask.follow_requests(flask)
+    if app is not None and not (flask is not None and isinstance(app, flask.Flask)):
+        on_starlette.follow_requests(app)
     track_sessions()
+    for scoped in binding.scoped_sessions():
+        event_sessions.separate_by_event(scoped)
     if not any(isinstance(each, _Sessions) for each in runtime.extensions.installed):
-        runtime.extensions.install(_Sessions())
+        runtime.extensions.install(_Sessions(), outermost=True)  # the application's middleware may use sessions too
     runtime.configuration.use_database(SQLAlchemyDatabase(binding))
     if "alembic" in sys.modules:  # its versions before 1.18 load no plugins
         ignore_tables()
 
 
 class _Sessions(Extension):
-    """Gives each worker a scope, lets no connection cross a fork, and keeps the broker out of the bound file."""
+    """Separates the sessions of events, closes connections for a fork, and keeps the broker out of the bound file."""
 
     def on_connect(self, settings: Settings, broker: Broker) -> None:
         if _broker_is_bound_file():
@@ -79,6 +87,13 @@ class _Sessions(Extension):
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         return scopes.around_worker(handler)
+
+    def around_thread(self) -> AbstractContextManager[object]:
+        event = event_sessions.running.get()
+        return nullcontext() if event is None else event.on_thread(sessions.scope.get())
+
+    def around_burial(self) -> AbstractContextManager[object]:
+        return scopes.blocking_event()
 
 
 def _broker_is_bound_file() -> bool:
@@ -108,9 +123,26 @@ class SQLAlchemyDatabase:
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if using is not None:
             raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
-        uses = self._candidates()
-        if not uses or (queue == EVENTS and _would_wait_in_vain(uses)):
-            publish_in_order(queue, messages, delay)
+        uses = self._candidates(described(queue, messages))
+        if _joins_only_writes(queue, uses) and not any(map(_has_written, uses)):
+            uses = []
+        self._publish(uses, queue, messages, delay)
+
+    async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
+        uses = self._candidates(described(queue, messages))
+        if _joins_only_writes(queue, uses):
+            answers = [await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in uses]
+            uses = uses if any(answers) else []
+        publish = partial(self._publish, uses, queue, messages, delay)
+        if uses and not current().extensions.select(Extension.around_publish):
+            publish()  # to hold an event does not block, but middleware may
+        else:
+            await asyncio.to_thread(sessions.for_thread(publish, uses))
+
+    def _publish(self, uses: list[Use], queue: str, messages: Sequence[Message], delay: float) -> None:
+        if not (uses := [use for use in uses if use.is_open]):
+            sessions.refuse_if_late()
+            blocking.call_blocking(partial(publish_in_order, queue, messages, delay))
         elif messages:
             write = partial(insert, queue=queue, messages=messages, delay=delay)
             at_once = partial(publish_in_order, queue, messages, delay, deliver)
@@ -118,12 +150,20 @@ class SQLAlchemyDatabase:
             surrounded(queue, messages, partial(held.hold, uses, event))
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        at_once, uses = partial(cancel_in_order, queue, event_id, running), self._candidates()
+        name = described_cancellation(queue, event_id)
+        at_once, uses = partial(cancel_in_order, queue, event_id, running), self._candidates(name)
         if not uses:
+            sessions.refuse_if_late()
             return at_once()
         write = partial(insert_cancellation, queue=queue, event_id=event_id, running=running)
-        held.hold(uses, held.Held(described_cancellation(queue, event_id), write, at_once, self.binding))
+        held.hold(uses, held.Held(name, write, at_once, self.binding))
         return None
+
+    def _candidates(self, what: str) -> list[Use]:
+        uses = sessions.candidates(self.binding)
+        if not uses:
+            sessions.warn_of_unjoined_transaction(what, self.binding)
+        return uses
 
     def in_transaction(self) -> bool:
         return bool(sessions.candidates(self.binding))
@@ -134,21 +174,26 @@ class SQLAlchemyDatabase:
         if isinstance(session, Session) and (use := sessions.known_use(session)) is not None:
             held.write_into(transaction, use)
 
+    def bind_in(self, session: Any) -> Any:
+        return self.binding.bind_in(session)
+
     def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
-        return sessions.for_thread(act, self.binding)
+        return sessions.for_thread(act, self._candidates("a cancellation"))
+
+    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        return sessions.for_task(start, self.binding)
+
+    can_wait = staticmethod(blocking.can_wait)
+    call_blocking = staticmethod(blocking.call_blocking)
 
     def around_step(self) -> AbstractContextManager[object]:
-        return scopes.blocking_scope()
+        return scopes.blocking_scope(Scope(is_long=True))
+
+    def around_async_step(self) -> AbstractAsyncContextManager[object]:
+        return scopes.async_scope(Scope(is_long=True))
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return asyncio.to_thread(act)
-
-    def _candidates(self) -> list[sessions.Use]:
-        uses = sessions.candidates(self.binding)
-        if not uses:
-            sessions.refuse_if_late()
-            sessions.warn_of_parents_transaction(self.binding)
-        return uses
 
     def open_transactions(self) -> int:
         return 0
@@ -162,7 +207,10 @@ class SQLAlchemyDatabase:
     def broker_url(self, using: str) -> tuple[str, bool]:
         if using:
             raise SettingsError(f'the broker "database:{using}" names a database of Django\'s: write "database"')
-        url = self.binding.url
+        try:
+            url = self.binding.url
+        except SettingsError as error:
+            raise SettingsError(f'the broker "database" is not known, because {error}. {NAME_THE_URL}') from None
         if url.get_backend_name() != "postgresql":
             raise SettingsError(
                 f'the broker "database" must be PostgreSQL, and the bound database is {url.get_backend_name()}: '
@@ -193,11 +241,23 @@ class SQLAlchemyDatabase:
 class _Greenlets:
     """Implements ``runtime.database.Bridge`` as SQLAlchemy implements its async API."""
 
-    run = staticmethod(util.greenlet_spawn)
-    wait = staticmethod(getattr(util, "await_", None) or util.await_only)  # version 2.0 has only the second
+    run = staticmethod(internals.run_in_greenlet)
+    wait = staticmethod(internals.wait_in_greenlet)
 
 
-def _would_wait_in_vain(uses: list[sessions.Use]) -> bool:
-    """Returns whether these sessions could hold a live event for long, although they have nothing to commit."""
+def _joins_only_writes(queue: str, uses: list[Use]) -> bool:
+    """Returns whether these sessions may hold an event only if they have written, because it would wait for long:
+    in a background task that does not use them, and for a live event in a worker or a WebSocket."""
     scope = sessions.scope.get()
-    return scope is not None and scope.is_long and all(map(held.only_reads, uses))
+    if scope is None or not uses:
+        return False
+    if queue == EVENTS and scope.is_long:
+        open_sessions = filter(None, (use.session() for use in uses))
+        return not (any(use.managed for use in uses) or any(writes_of(its).are_announced() for its in open_sessions))
+    return all(map(scope.has_left, uses))
+
+
+def _has_written(use: Use) -> bool:
+    """A transaction that has failed will never commit, so an event does not wait for it."""
+    session = use.session()
+    return session is not None and bool(writes_of(session).exist())

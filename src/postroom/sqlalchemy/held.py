@@ -1,39 +1,47 @@
 """Events that have joined a session without ``connection=``.
 
 The session holds them, as it holds an object after ``add``, and writes them when it commits. So a publish needs no
-connection, takes no lock, and works from any thread. If the session ends without a commit or a rollback, there are
-two cases. If it has changed nothing, the events depend on nothing, and are published. Otherwise they are discarded
-with the changes, and a warning names them.
+connection, takes no lock, and works from any thread. Three other moments settle them, and each asks ``writes.py``
+whether the session has written. If it has not, the events depend on nothing, and are published. If it has:
+
+- before a response is sent, they are written into its transaction;
+- at the end of a scope, they stay, because the session may still commit;
+- when it is closed, they are discarded with its writes, and a warning names them.
+
+The functions that settle events use the session's connections. They return the publishing as a ``Publish``, so that
+the caller can first release the connection, or move to another thread.
 """
 
-import asyncio
 import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransaction
 
 from postroom.brokers import process_hooks
-from postroom.errors import PostroomError
+from postroom.errors import NotPublished, PostroomError
 from postroom.outbox.connection import join
 from postroom.outbox.rows import Transaction
 from postroom.runtime.runtime import current
 from postroom.threads import start
 
-from . import sessions
+from . import sessions, unbound_app
 from .binding import Binding
 from .sessions import Scope, Use
+from .writes import Evidence, Writes, writes_of
 
 log = logging.getLogger("postroom")
+
+Publish = Callable[[], None] | None
+"""A blocking function that publishes events and raises PostroomError, or None if there are none."""
 
 
 class Held(Struct, eq=False):
@@ -48,12 +56,21 @@ class Held(Struct, eq=False):
     """The other sessions that were open, each with its number of rollbacks."""
     handling: int = 0
     """The ``id`` of the exception that was being handled, which therefore does not mean that the session failed."""
+    errors: int = 0
+    """The number of failures that the transaction had already."""
     savepoints: "list[weakref.ref[SessionTransaction]]" = []
     written_in: "list[weakref.ref[SessionTransaction]] | None" = None
     """The savepoints that were open when it was written early, or None if it has not been written."""
 
 
-_held: Final[dict[Use, list[Held]]] = {}
+class _Holding(Struct):
+    """The events of one session. ``writes`` keeps its connections, which can still be asked if it is collected."""
+
+    writes: Writes
+    events: list[Held] = []
+
+
+_held: Final[dict[Use, _Holding]] = {}
 _collected: Final = threading.Lock()
 """Held while the events of a garbage-collected session are published, so that the process does not exit meanwhile."""
 _watched: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
@@ -64,22 +81,26 @@ def hold(uses: list[Use], held: Held) -> None:
     sessions.refuse_if_late()
     held.scope, held.handling = sessions.scope.get(), id(sys.exception())
     held.outer = [(use, use.rollbacks) for use in uses[1:]]
+    if held.scope is None:
+        unbound_app.warn_if_in_request(held.name, held.binding)
     _add(uses[0], held)
 
 
 def _add(use: Use, held: Held) -> None:
     session = use.session()
     assert session is not None
-    held.savepoints = _savepoints(session)
-    _held.setdefault(use, []).append(held)
-    if held.scope is not None:
+    writes = writes_of(session)
+    held.savepoints, held.errors = _savepoints(session), writes.errors
+    _held.setdefault(use, _Holding(writes)).events.append(held)
+    if (scope := held.scope) is not None:
         # A WebSocket's scope may see any number of sessions.
-        held.scope.holding = {use, *filter(is_holding, held.scope.holding)}
+        others = {each: its for each, its in list(scope.holding.items()) if is_holding(each)}
+        scope.holding = {**others, use: None if scope.is_long else session}
     if use not in _watched:
         _watched.add(use)
         weakref.finalize(session, _when_collected, use).atexit = False
-    if use.committing and session.is_active:
-        write_held(session, use)  # the commit's own flush has run a listener that publishes
+    if use.committer == sessions.caller() and session.is_active:
+        _write(session, use)  # the commit has run a listener that publishes
 
 
 def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
@@ -91,63 +112,160 @@ def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
     return found
 
 
+def is_holding(use: Use) -> bool:
+    return bool(_events_of(use))
+
+
+def names() -> list[str]:
+    """Names everything that sessions hold."""
+    return [each.name for use in list(_held) for each in _events_of(use)]
+
+
+def _events_of(use: Use) -> list[Held]:
+    holding = _held.get(use)
+    return [] if holding is None else holding.events
+
+
 # Writing
 
 
-def write_held(session: Session, use: Use) -> None:
-    """Writes what the session holds, before it commits."""
-    unwritten = next((each for each in _held.get(use, ()) if each.written_in is None), None)
+def before_commit(session: Session, use: Use) -> None:
+    """Writes what the session holds."""
+    if (events := _events_of(use)) and events[0].binding.bind_in(session) is None:
+        session.flush()  # a session that routes its statements shows only now whether it writes to the bound database
+    _write(session, use)
+
+
+def _write(session: Session, use: Use) -> None:
+    """Writes the events that are not written yet. If they have no place in this transaction, they stay held, and
+    ``committed`` publishes them."""
+    unwritten = next((each for each in _events_of(use) if each.written_in is None), None)
     if unwritten is None:
         return
-    if unwritten.binding.is_in_memory and current().test_relay is None:
-        return  # no relay could read its outbox, so ``committed`` publishes them
-    join(session, partial(write_into, use=use), unwritten.binding.bind_in(session))
+    binding = unwritten.binding
+    # No relay could read the outbox of a database in memory.
+    if current().test_relay is not None or not (binding.is_in_memory or binding.bind_in(session) is None):
+        join(session, partial(write_into, use=use))
 
 
 def write_into(transaction: Transaction, use: Use) -> None:
     """Writes what the session holds into its transaction. An event with ``connection=`` must not overtake it."""
-    use.changed = True
+    writes_of(transaction.connection).has_events = True
     named = len(transaction.written)
-    for held in _held.get(use, ()):
+    for held in _events_of(use):
         if held.written_in is None:
             held.write(transaction)
             held.written_in = _savepoints(transaction.connection)
     del transaction.written[named:]  # this module warns if they are discarded
 
 
-# The end of a transaction, a session or a scope
+# The end of a transaction
 
 
-def committed(use: Use) -> Callable[[], None] | None:
-    """Forgets what a commit has written. Returns a function that publishes the rest, if there is any."""
-    return _publisher([each for each in _held.pop(use, ()) if each.written_in is None])
+def committed(use: Use) -> Publish:
+    """Forgets what a commit has written, and publishes the rest."""
+    holding = _held.pop(use, None)
+    return None if holding is None else _publisher([each for each in holding.events if each.written_in is None])
 
 
 def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
     """Discards what was published in a savepoint, or in the whole transaction."""
     if savepoint is None:
         _held.pop(use, None)
-    elif use in _held:
+    elif (holding := _held.get(use)) is not None:
         gone = weakref.ref(savepoint)
-        _held[use] = [each for each in _held[use] if gone not in each.savepoints]
-        for each in _held[use]:
+        holding.events = [each for each in holding.events if gone not in each.savepoints]
+        for each in holding.events:
             if gone in (each.written_in or ()):
                 each.written_in = None
+        if not holding.events:
+            del _held[use]
 
 
-def ended(use: Use, error: BaseException | None = None) -> Callable[[], None] | None:
-    """Settles what a session still holds when nothing will commit it. ``error`` is the exception that has ended it.
-    Returns a blocking function that publishes the events that remain, if there are any."""
-    changed, remaining = has_changes(use), []
-    for held in _held.pop(use, ()):
+# Settling without a commit or a rollback
+
+
+def before_response(use: Use) -> Publish:
+    """Publishes the events that depend on no write, and writes the others into their transaction. Raises
+    PostroomError or the database's error if an event cannot be stored."""
+    session, holding = use.session(), _held.get(use)
+    if holding is None or all(each.written_in is not None for each in holding.events):
+        return None
+    depends = _dependence(holding)
+    for held, answer in depends.items():
+        if answer is None:
+            raise NotPublished(
+                f"{held.name} is not stored, because the transaction that it has joined has failed or lost its "
+                "connection. After a database error that you catch, call session.rollback() and publish again"
+            )
+    publish = _release(use, [each for each in depends if not (depends[each] or use.managed)])
+    if session is not None and is_holding(use) and _can_store_early(holding):
+        _write(session, use)
+    return publish
+
+
+def _can_store_early(holding: _Holding) -> bool:
+    writes = holding.writes
+    if holding.events[0].binding.url.get_backend_name() == "sqlite":
+        # The first write would lock the whole file against the background tasks, until the session ends.
+        return not writes.has_failed_flush and bool(writes.are_in_database())
+    return not writes.errors or (not writes.has_failed_flush and writes.are_in_database() is not None)
+
+
+def scope_ended(use: Use) -> Publish:
+    """Publishes the events that depend on no write, for a session that outlives its request, worker or step."""
+    if use.managed or (holding := _held.get(use)) is None:
+        return None
+    return _release(use, [each for each, depends in _dependence(holding).items() if depends is False])
+
+
+def closed(use: Use, error: BaseException | None = None) -> Publish:
+    """Settles all that a session holds when nothing will commit it. ``error`` is the exception that has ended it."""
+    if (holding := _held.get(use)) is None:
+        return None
+    depends = _dependence(holding)
+    holding.events = [each for each in depends if depends[each] is False]
+    for held in depends:
+        if depends[held] is not False:
+            _warn(held, "its session ended without committing its changes")
+    # Postroom commits a managed session even after the application has closed it.
+    return _release(use, [] if use.managed else holding.events, error)
+
+
+def release_unchanged() -> None:
+    """Publishes what the sessions without changes hold after their last commit, as if they were closed now."""
+    for use in list(_held):
+        if use.committed and (publish := scope_ended(use)) is not None:
+            publish()
+
+
+def _dependence(holding: _Holding) -> dict[Held, bool | None]:
+    """Returns for each event whether it shares the fate of uncommitted writes, or None if that cannot be known."""
+    writes = holding.writes
+    if (answer := writes.exist()) is not None:
+        return dict.fromkeys(holding.events, answer)
+    # The transaction is lost. An event that was published after the application saw that does not depend on it.
+    errors, evidence = writes.errors, writes.evidence
+    answer = False if evidence is Evidence.ONLY_READS else True if evidence is Evidence.WRITES and errors else None
+    return {each: False if 0 < errors == each.errors else answer for each in holding.events}
+
+
+def _release(use: Use, events: list[Held], error: BaseException | None = None) -> Publish:
+    """Takes these events from a session that has not written. Each passes to the session around it, or else is
+    published, unless the code that published it has failed."""
+    if (holding := _held.get(use)) is None:  # another thread has settled them
+        return None
+    leaving, remaining = set(events), []
+    holding.events = [each for each in holding.events if each not in leaving]
+    if not holding.events:
+        _held.pop(use, None)
+    for held in events:
         failed = (error is not None and id(error) != held.handling) or (held.scope is not None and held.scope.failed)
         follows_commit = use.committed and use.committed_in is held.scope
         # After its own commit an event belongs to no other session, unless that commit was only a savepoint's.
         held.outer = [(each, before) for each, before in held.outer if each.managed or not follows_commit]
         outer = next((each for each, _ in held.outer if each.is_open and each.session() is not None), None)
-        if changed:
-            _warn(held, "its session ended without committing its changes")
-        elif failed and not follows_commit:
+        if failed and not follows_commit:
             _warn(held, "the code that published it failed before its session committed")
         elif any(each.rollbacks != before for each, before in held.outer):
             _warn(held, "the session around it was rolled back")
@@ -159,60 +277,19 @@ def ended(use: Use, error: BaseException | None = None) -> Callable[[], None] | 
     return _publisher(remaining)
 
 
-def scope_ended(scope: Scope) -> Iterator[Callable[[], None]]:
-    """Does the same for the sessions that outlive a request or a worker. One that has changes may still commit."""
-    while scope.holding:
-        use = max(scope.holding, key=lambda each: each.number)  # it may hand its events to an older one
-        scope.holding.remove(use)
-        if is_holding(use) and not has_changes(use) and not use.managed and (publish := ended(use)) is not None:
-            yield publish
-
-
-def release_unchanged() -> None:
-    """Publishes what the sessions without changes hold after their last commit, as if they were closed now."""
-    for use in list(_held):
-        if use.committed and not (has_changes(use) or use.managed) and (publish := ended(use)) is not None:
-            publish()
-
-
-def in_thread(publish: Callable[[], None]) -> Awaitable[None]:
-    """Starts to publish on another thread, which goes on if the task is cancelled."""
-    return asyncio.shield(asyncio.get_running_loop().run_in_executor(None, copy_context().run, publish))
-
-
-def names() -> list[str]:
-    """Names everything that sessions hold."""
-    return [each.name for events in list(_held.values()) for each in events]
-
-
-def is_holding(use: Use) -> bool:
-    return bool(_held.get(use))
-
-
-def has_changes(use: Use) -> bool:
-    session = use.session()
-    return use.changed or (session is not None and bool(session.new or session.deleted or session.dirty))
-
-
-def only_reads(use: Use) -> bool:
-    """Returns whether the session has no changes, and is in no transaction that was begun on purpose."""
-    session = use.session()
-    transaction = None if session is None else session.get_nested_transaction() or session.get_transaction()
-    is_begun = transaction is not None and transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
-    return not (use.managed or is_begun or has_changes(use))
-
-
 def _warn(held: Held, why: str) -> None:
     log.warning("%s is discarded, because %s. Commit the session, or publish with outbox=False", held.name, why)
 
 
-def _publisher(events: list[Held]) -> Callable[[], None] | None:
+# Publishing
+
+
+def _publisher(events: list[Held]) -> Publish:
     return partial(_publish, events) if events else None
 
 
 def _publish(events: list[Held]) -> None:
     """Publishes at once, or through the outbox if the broker is unavailable. Raises PostroomError if both fail."""
-    # The outbox comes second, because it takes a connection from a pool that requests like this one may have emptied.
     for done, held in enumerate(events):
         try:
             held.at_once()
@@ -220,7 +297,7 @@ def _publish(events: list[Held]) -> None:
             if _write_apart(events[done:]):
                 return
             for lost in events[done:]:
-                log.error("%s may be lost, because it could not be published after its session: %s", lost.name, error)
+                log.error("%s may be lost, because neither the broker nor the outbox took it: %s", lost.name, error)
             raise
 
 
@@ -229,10 +306,13 @@ def _write_apart(events: list[Held]) -> bool:
     binding = events[0].binding
     with suppress(PostroomError, SQLAlchemyError):  # the broker's error is raised instead
         if not binding.is_in_memory:
-            with binding.blocking_engine.begin() as connection:
+            with binding.outbox_engine.begin() as connection:
                 join(connection, lambda transaction: [held.write(transaction) for held in events])
             return True
     return False
+
+
+# Sessions that are never closed
 
 
 def _when_collected(use: Use) -> None:
@@ -243,7 +323,10 @@ def _when_collected(use: Use) -> None:
 
 def _abandoned(use: Use, error: Any = None) -> None:
     with _collected, suppress(PostroomError):  # it is logged
-        if (publish := ended(use, error)) is not None:
+        marks = [] if (holding := _held.get(use)) is None else holding.writes.marks
+        publish = closed(use, error)
+        marks.clear()  # this returns the connections to their pool
+        if publish is not None:
             publish()
 
 

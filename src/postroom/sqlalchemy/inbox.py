@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
-from sqlalchemy.util import concurrency
 
 from postroom.errors import PostroomError
 from postroom.extensions.inbox.cleanup import Execute
@@ -20,6 +19,7 @@ from postroom.runtime.runtime import current
 
 from . import held
 from .binding import Binding
+from .internals import in_greenlet
 from .sessions import candidates, joining, known_use
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import committed, connected, execute, make_tables, source_of
@@ -37,7 +37,7 @@ def current_session() -> Session:
 
     Raises LookupError anywhere else, and in an async function, which has ``current_async_session``."""
     session = _session("current_session")
-    if not isinstance(session, Session) and current().test_relay is not None and concurrency.in_greenlet():
+    if not isinstance(session, Session) and current().test_relay is not None and in_greenlet():
         return _blocking(session)  # the function is not async, but the test's connection is
     if not isinstance(session, Session):
         raise LookupError("the function that runs once is async: call current_async_session()")

@@ -4,7 +4,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from sqlalchemy import URL, Engine
+from sqlalchemy import URL
 from sqlalchemy.exc import SQLAlchemyError
 
 from postroom.brokers.transactions import ConnectionTarget
@@ -48,7 +48,7 @@ class Outbox:
         if not self._exists and current().test_relay is None and not self._has_broker():
             with suppress(PostroomError):  # the first statement reports what is wrong
                 self._create()
-        return opened_with(NAME, lambda: self._binding.blocking_engine.raw_connection())
+        return opened_with(NAME, lambda: self._binding.outbox_engine.raw_connection())
 
     def serve(self, transaction: Transaction) -> None:
         """Arranges that a transaction of this database finds the table, and that its rows are relayed after the
@@ -80,19 +80,14 @@ class Outbox:
             self._exists = True
 
     def _create(self) -> None:
-        # It has a pool of its own, because the transactions that wait for the table may have emptied the other.
-        its = self._binding.blocking_engine
-        engine = Engine(its.pool.recreate(), its.dialect, its.url, execution_options=its.get_execution_options())
         try:
-            create_tables(engine)
+            create_tables(self._binding.outbox_engine)
         except SQLAlchemyError as error:
             why = str(getattr(error, "orig", error)).strip().partition("\n")[0]
             raise OutboxError(
                 f"the bound database has no outbox, and Postroom could not create it ({why}): print the SQL with "
                 "`postroom sql`, and run it as a role that may create tables"
             ) from error
-        finally:
-            engine.dispose()
         self._exists = True
 
     def _has_broker(self) -> bool:

@@ -1,64 +1,95 @@
-"""Gives each request and each run of a worker a ``Scope``, at whose end no session keeps its events waiting."""
+"""Gives each request, and each run of a worker or a step, a ``Scope``, in which no event waits longer than it must.
+
+``on_starlette.py`` and ``on_flask.py`` open the scopes of requests."""
 
 import inspect
-import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from typing import Any
 
-from sqlalchemy.orm import Session
-
-from postroom.errors import PostroomError, SettingsError
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import Handler
 
-from . import held, sessions
-from .sessions import Scope
+from . import event_sessions, held, sessions
+from .blocking import call_on_session, in_thread
+from .event_sessions import EventSessions
+from .sessions import Scope, Use
 
-
-def follow_requests(app: Any) -> None:
-    """Opens a scope for each request of this Starlette application, and of every Flask application. It is idempotent.
-    Raises SettingsError."""
-    flask = sys.modules.get("flask")
-    if flask is not None:
-        flask.request_started.connect(_flask_request_started)
-        flask.request_finished.connect(_flask_request_finished)
-        flask.request_tearing_down.connect(_flask_request_ended)
-    if app is None or (flask is not None and isinstance(app, flask.Flask)):
-        return
-    if not hasattr(app, "user_middleware"):
-        raise SettingsError(f"app= of bind() takes an application of FastAPI, Starlette or Flask, not {app!r:.80}")
-    if all(each.cls is not _Middleware for each in app.user_middleware):
-        # It is the innermost, because other middleware may run the endpoint in another task. The stack is built
-        # again in case the application has started, as when its lifespan calls ``bind``.
-        app.user_middleware.append(sys.modules["starlette.middleware"].Middleware(_Middleware))
-        app.middleware_stack = None
+Settle = Callable[[Use], held.Publish]
+"""``held.before_response`` or ``held.scope_ended``."""
 
 
 def around_worker(handler: Handler) -> Handler:
-    """Returns a handler that runs in a scope, and ignores the sessions of its caller."""
+    """Returns a handler that runs in a scope, with sessions of its own."""
 
     def run(attempt: Attempt) -> Any:
-        with sessions.among(None), blocking_scope():
+        with blocking_event():
             return handler(attempt)
 
     async def run_async(attempt: Attempt) -> Any:
-        with sessions.among(None):
-            return await _in_scope(lambda: handler(attempt), is_long=True)
+        async with _async_event():
+            return await handler(attempt)
 
     return run_async if inspect.iscoroutinefunction(handler) else run
 
 
 @contextmanager
-def blocking_scope() -> Iterator[None]:
-    """Surrounds a worker or a step. If a session outlives it and holds events, its end waits for the broker."""
-    scope = Scope(is_long=True)
+def blocking_event() -> Iterator[None]:
+    """Surrounds a worker that is not async, or a function of ``on_buried``."""
+    event = EventSessions(Scope(is_long=True))
+    try:
+        with _running(event), blocking_scope(event.scope):
+            yield
+    finally:
+        if endings := event.end():
+            with ExitStack() as stack:
+                for _, end in reversed(endings):
+                    stack.callback(end)
+
+
+@asynccontextmanager
+async def _async_event() -> AsyncIterator[None]:
+    event = EventSessions(Scope(is_long=True))
+    try:
+        with _running(event):
+            async with async_scope(event.scope):
+                yield
+    finally:
+        if endings := event.end():
+            async with AsyncExitStack() as stack:
+                for session, end in reversed(endings):
+                    stack.push_async_callback(call_on_session, session, end)
+
+
+@contextmanager
+def _running(event: EventSessions) -> Iterator[None]:
+    token = event_sessions.running.set(event)
+    try:
+        with sessions.among(None):
+            yield
+    finally:
+        event_sessions.running.reset(token)
+
+
+@contextmanager
+def blocking_scope(scope: Scope) -> Iterator[None]:
+    """Enters a scope. If a session outlives it and holds events, its end waits for the broker."""
     try:
         with _entered(scope):
             yield
     finally:
-        for publish in held.scope_ended(scope):
-            publish()
+        settle(scope, held.scope_ended)
+
+
+@asynccontextmanager
+async def async_scope(scope: Scope) -> AsyncIterator[None]:
+    """Does what ``blocking_scope`` does, without blocking the event loop."""
+    try:
+        with _entered(scope):
+            yield
+    finally:
+        await asettle(scope, held.scope_ended)
 
 
 @contextmanager
@@ -73,51 +104,34 @@ def _entered(scope: Scope) -> Iterator[None]:
         sessions.scope.reset(token)
 
 
-async def _in_scope(run: Callable[[], Awaitable[Any]], is_long: bool) -> Any:
-    scope = Scope(is_long)
-    try:
-        with _entered(scope):
-            return await run()
-    finally:
-        for publishing in [held.in_thread(publish) for publish in held.scope_ended(scope)]:
-            await publishing
+def settle(scope: Scope, how: Settle) -> None:
+    """Settles the events that sessions hold for this scope. Raises what ``how`` and the publish raise."""
+    for use in _holders(scope):
+        if (publish := how(use)) is not None:
+            publish()
 
 
-class _Middleware:
-    def __init__(self, app: Any) -> None:
-        self.app = app
-
-    async def __call__(self, request: Any, receive: Any, send: Any) -> None:
-        if request["type"] == "lifespan":
-            await self.app(request, receive, send)
-            return
-        for value in request.get("state", {}).values():  # other middleware may have set ``request.state.db``
-            if isinstance(session := getattr(value, "sync_session", value), Session):
-                sessions.adopt(session)
-        await _in_scope(lambda: self.app(request, receive, send), is_long=request["type"] == "websocket")
+async def asettle(scope: Scope, how: Settle) -> None:
+    """Does what ``settle`` does, without blocking the event loop."""
+    for use in _holders(scope):
+        if (publish := await call_on_session(use.session(), partial(_settle, how, use))) is not None:
+            await in_thread(publish)
 
 
-class _FlaskScope(Scope):
-    def __init__(self) -> None:
-        super().__init__()
-        self.outer = sessions.scope.get()
+def _settle(how: Settle, use: Use) -> held.Publish:
+    publish = how(use)
+    if publish is None or sessions.caller().task is not None:
+        return publish
+    publish()  # this is a thread already, which goes on even if the task is cancelled
+    return None
 
 
-def _flask_request_started(app: Any, **_: Any) -> None:
-    sessions.forget_inherited()  # an earlier request on this thread may have left a session open
-    sessions.scope.set(_FlaskScope())
-
-
-def _flask_request_finished(app: Any, response: Any, **_: Any) -> None:
-    # Flask has turned the view's exception into a response before the session is closed.
-    if isinstance(scope := sessions.scope.get(), _FlaskScope):
-        scope.failed = response.status_code >= 400
-
-
-def _flask_request_ended(app: Any, exc: BaseException | None = None, **_: Any) -> None:
-    if isinstance(scope := sessions.scope.get(), _FlaskScope):
-        sessions.scope.set(scope.outer)
-        scope.failed |= exc is not None
-        for publish in held.scope_ended(scope):
-            with suppress(PostroomError):  # it is logged, and Flask must go on to close the session
-                publish()
+def _holders(scope: Scope) -> Iterator[Use]:
+    """Yields the sessions that hold events, the newest first, because it may hand its events to an older one."""
+    event, seen = event_sessions.running.get(), set[Use]()
+    while waiting := scope.holding.keys() - seen:
+        seen.add(use := max(waiting, key=lambda each: each.number))
+        if not held.is_holding(use):
+            scope.holding.pop(use, None)
+        elif event is None or not event.is_on_busy_thread(use.session()):  # a question would wait for its statement
+            yield use

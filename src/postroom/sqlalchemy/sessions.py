@@ -9,14 +9,12 @@ such sessions are also listed in the ``Scope`` of their request.
 import asyncio
 import itertools
 import logging
-import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 from sqlalchemy.orm import Session
@@ -24,7 +22,9 @@ from sqlalchemy.orm import Session
 from postroom.errors import PostroomError, SettingsError
 from postroom.runtime.runtime import current
 
+from . import unbound_app
 from .binding import Binding
+from .writes import Evidence, writes_of
 
 log = logging.getLogger("postroom")
 
@@ -33,50 +33,140 @@ T = TypeVar("T")
 _USE: Final = "postroom.use"
 _numbers = itertools.count()
 
+_Task = weakref.ref[asyncio.Task[Any]]
+
+
+class Caller(NamedTuple):
+    """The thread on which code runs, and its task if it has one."""
+
+    thread: int
+    task: _Task | None
+
 
 class Use:
     """A session from its creation, or its first use after ``close``, until it is closed.
 
-    ``changed``: its transaction has written something. ``committed``: it has committed before, most recently in the
-    scope ``committed_in``. ``managed``: Postroom will commit it or roll it back. ``rollbacks`` counts the
-    transactions whose work was discarded."""
+    ``committed``: it has committed before, most recently in the scope ``committed_in``. ``committer``: the code that
+    is committing it now. ``managed``: Postroom will commit it or roll it back. ``rollbacks`` counts the transactions
+    whose work was discarded. ``number`` and ``last_used`` order its beginning and its latest use among others."""
 
     def __init__(self, session: Session) -> None:
         self.session = weakref.ref(session)
-        self.number = next(_numbers)
+        self.number = self.last_used = next(_numbers)
         self.is_open = True
-        self.changed = False
         self.committed = False
         self.committed_in: Scope | None = None
-        self.committing = False
+        self.committer: Caller | None = None
         self.managed = False
         self.rollbacks = 0
 
 
 class _Entry(Struct, frozen=True):
     use: Use
-    task: "weakref.ref[asyncio.Task[Any]] | None"
+    task: _Task | None
 
 
 class Scope:
-    """A request, or the run of a worker. ``holding`` are the sessions that events of this scope have joined.
-    ``is_long``: it is a worker or a WebSocket, which may run for hours."""
+    """A request, or the run of a worker or a step. ``is_long``: it is not a request, and may run for hours.
+
+    ``holding`` has the sessions that events of this scope have joined. A request keeps them from being garbage
+    collected, so that it learns what becomes of their events before it answers."""
 
     def __init__(self, is_long: bool = False) -> None:
         self.is_long = is_long
         self.task = _task()
         self.shared: list[Use] = []
-        self.holding: set[Use] = set()
+        self.holding: dict[Use, Session | None] = {}
         self.failed = False
+        self._answered: int | None = None
+
+    def note_answer(self) -> None:
+        """Records that the response is complete. What runs from now on is a background task."""
+        self._answered = next(_numbers)
+
+    @property
+    def is_answered(self) -> bool:
+        return self._answered is not None
+
+    def has_left(self, use: Use) -> bool:
+        """Returns whether the response is complete, and no background task has used this session since."""
+        return self._answered is not None and use.last_used < self._answered
 
 
 scope: Final[ContextVar[Scope | None]] = ContextVar("postroom_scope", default=None)
 _entries: Final[ContextVar[tuple[_Entry, ...]]] = ContextVar("postroom_sessions", default=())
 _chosen: Final[ContextVar[tuple[Use, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
-_awaited_in: Final[ContextVar[tuple[Use, int] | None]] = ContextVar("postroom_awaited_in", default=None)
-"""The session of the task that waits for this thread, and its number of rollbacks when the task began to wait."""
+_called_in: Final[ContextVar[tuple[Use, int] | None]] = ContextVar("postroom_called_in", default=None)
+"""The session of the code for which this thread or task publishes, and its number of rollbacks at the call."""
 _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
+
+
+# Choosing the session
+
+
+def candidates(binding: Binding) -> list[Use]:
+    """Returns the open sessions of this request, task or worker, beginning with the one that a publish joins. That
+    is the newest, unless it has committed and is idle. Raises SettingsError if a session may be out of reach."""
+    task, its_scope, chosen = _task(), scope.get(), _chosen.get()
+    uses = {entry.use for entry in _entries.get() if task is None or entry.task == task}
+    if chosen is None:
+        if its_scope is not None and task in (None, its_scope.task):
+            uses.update(its_scope.shared)
+        uses.update(use_of(session) for session in binding.sessions_in_scope(create=False))
+    found = _of_database(uses.difference(chosen or ()), binding) + [use for use in chosen or () if use.is_open]
+    if not found and chosen is None:
+        if its_scope is None:
+            if _unreachable and _of_database(set(_unreachable), binding):
+                unbound_app.refuse_publish_in_request()
+        elif not its_scope.is_answered:  # only a scope would publish what a new session holds
+            found = [use_of(session) for session in binding.sessions_in_scope(create=True)]
+        found = found or [use for use, session in _open(uses) if binding.may_route_here(session)]
+    return sorted(found, key=lambda use: (_is_idle(use), -use.number))
+
+
+def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
+    """Logs a warning if a publish that has found no session is inside a transaction that it cannot join."""
+    if _chosen.get() is not None:
+        return
+    task, its_scope = _task(), scope.get()
+    inherited = {entry.use for entry in _entries.get()}.union(its_scope.shared if its_scope is not None else ())
+    for use, session in _open(inherited):
+        writes = writes_of(session)
+        if not writes.are_announced() and writes.evidence is Evidence.ONLY_READS:
+            continue
+        if _of_database({use}, binding):
+            where = "the code that started this task"
+        elif task is None or _Entry(use, task) in _entries.get() or (its_scope and its_scope.task == task):
+            where = "a session whose engine was not passed to bind()"
+        else:
+            continue
+        log.warning(
+            "%s takes effect at once, outside the open transaction of %s: pass connection=session to join that "
+            "transaction, or outbox=False if this is intended",
+            what,
+            where,
+        )
+        return
+
+
+def _open(uses: set[Use]) -> list[tuple[Use, Session]]:
+    return [(use, session) for use in uses if use.is_open and (session := use.session()) is not None]
+
+
+def _of_database(uses: set[Use], binding: Binding) -> list[Use]:
+    sessions = _open(uses)
+    bound = [use for use, session in sessions if binding.bind_in(session) is not None]
+    # A test may replace the application's sessions by those of an engine of its own.
+    return bound if bound or current().test_relay is None else [use for use, _ in sessions]
+
+
+def _is_idle(use: Use) -> bool:
+    session = use.session()
+    return use.committed and not (session is not None and session.in_transaction())
+
+
+# Publishing for another task or thread
 
 
 @contextmanager
@@ -103,62 +193,55 @@ def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
         _entries.reset(entries)
 
 
-def for_thread(act: Callable[[], T], binding: Binding) -> Callable[[], T]:
-    """Returns a function that calls ``act`` on another thread, where it finds the sessions of this task."""
-    uses = tuple(candidates(binding))
-    if not uses:
-        warn_of_parents_transaction(binding)
-    awaited_in = (uses[0], uses[0].rollbacks) if uses else None
+def for_thread(act: Callable[[], T], uses: Sequence[Use]) -> Callable[[], T]:
+    """Returns a function that calls ``act`` on another thread, where it finds these sessions."""
+    called_in = _called_in.get() or _first_of(uses)
 
     def call() -> T:
-        token = _awaited_in.set(awaited_in)
-        try:
-            with among(uses):
-                return act()
-        finally:
-            _awaited_in.reset(token)
+        with _on_behalf_of(uses, called_in):
+            return act()
 
     return call
 
 
+def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[Any, Any, T]:
+    """Returns a coroutine that awaits ``start()``. It finds the caller's sessions even if another task runs it."""
+    try:
+        uses = candidates(binding)
+    except SettingsError:
+        uses = []  # the publish raises it again
+    task, called_in = _task(), _first_of(uses)
+
+    async def publish() -> T:
+        if not uses or _task() == task:
+            return await start()
+        with _on_behalf_of(uses, called_in):
+            return await start()
+
+    return publish()
+
+
+def _first_of(uses: Sequence[Use]) -> tuple[Use, int] | None:
+    return (uses[0], uses[0].rollbacks) if uses else None
+
+
+@contextmanager
+def _on_behalf_of(uses: Sequence[Use], called_in: tuple[Use, int] | None) -> Iterator[None]:
+    token = _called_in.set(called_in)
+    try:
+        with among(tuple(uses)):
+            yield
+    finally:
+        _called_in.reset(token)
+
+
 def refuse_if_late() -> None:
-    """Raises PostroomError if this thread's task has left its transaction, as it does when it is cancelled."""
-    if (awaited_in := _awaited_in.get()) is not None:
-        use, rollbacks = awaited_in
-        if not use.is_open or use.rollbacks != rollbacks:
-            raise PostroomError("nothing was published, because the session ended before the event could join it")
+    """Raises PostroomError if the transaction for which this thread or task publishes has been rolled back."""
+    if (called_in := _called_in.get()) is not None and called_in[0].rollbacks != called_in[1]:
+        raise PostroomError("nothing was published, because the transaction ended before the event could join it")
 
 
-def candidates(binding: Binding) -> list[Use]:
-    """Returns the open sessions of this request, task or worker, beginning with the one that a publish joins. That
-    is the newest, unless it has committed and is idle. Raises SettingsError if a session may be out of reach."""
-    task, its_scope, chosen = _task(), scope.get(), _chosen.get()
-    uses = {entry.use for entry in _entries.get() if task is None or entry.task == task}
-    if chosen is None:
-        if its_scope is not None and task in (None, its_scope.task):
-            uses.update(its_scope.shared)
-        uses.update(use_of(session) for session in binding.sessions_in_scope(create=False))
-    found = _of_database(uses.difference(chosen or ()), binding) + [use for use in chosen or () if use.is_open]
-    if not found and chosen is None:
-        if its_scope is not None:  # only the end of a scope would publish what a new session holds
-            found = [use_of(session) for session in binding.sessions_in_scope(create=True)]
-        elif _unreachable and _of_database(set(_unreachable), binding) and (task or _is_threadpool()):
-            raise SettingsError(
-                "nothing was published, because a blocking dependency has opened a session on a thread of its own, "
-                "and Postroom cannot tell for which request: pass the application, as in bind(engine, app=app)"
-            )
-    return sorted(found, key=lambda use: (_is_idle(use), -use.number))
-
-
-def warn_of_parents_transaction(binding: Binding) -> None:
-    """Logs a warning if the task that started this one is in a transaction, which the caller may expect to join."""
-    if _chosen.get() is None and any(
-        use.changed for use in _of_database({entry.use for entry in _entries.get()}, binding)
-    ):
-        log.warning(
-            "a task publishes at once, outside the open transaction of the code that started it: pass "
-            "connection=session to join that transaction, or outbox=False if this is intended"
-        )
+# Recording where sessions are used
 
 
 def use_of(session: Session) -> Use:
@@ -177,14 +260,15 @@ def known_use(session: Session) -> Use | None:
 def note(session: Session) -> Use:
     """Records that the session is used in this context."""
     use, task, entries = use_of(session), _task(), _entries.get()
+    use.last_used = next(_numbers)
     for entry in entries:
         if entry.use is use and entry.task == task:
             return use
     _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _Entry(use, task)))
-    if task is None and _is_threadpool():
+    if task is None and unbound_app.is_threadpool():
         if (its_scope := scope.get()) is not None:
             its_scope.shared = [*(each for each in its_scope.shared if each.is_open and each is not use), use]
-        elif _in_dependency():
+        elif unbound_app.is_entering_dependency():
             _unreachable.add(use)
     return use
 
@@ -195,38 +279,23 @@ def adopt(session: Session) -> None:
         note(session)
 
 
+def adopt_all(request: Scope) -> None:
+    """Lets this task join the sessions of a request, whose own task waits for it."""
+    if _task() != request.task:
+        uses = {entry.use for entry in _entries.get() if entry.task == request.task}
+        for _, session in _open(uses.union(request.shared)):
+            note(session)
+
+
 def forget_inherited() -> None:
     """Makes this context ignore the sessions that were opened so far."""
     _entries.set(())
 
 
-def _of_database(uses: set[Use], binding: Binding) -> list[Use]:
-    sessions = {use: session for use in uses if use.is_open and (session := use.session()) is not None}
-    bound = [use for use, session in sessions.items() if binding.bind_in(session) is not None]
-    # A test may replace the application's sessions by those of an engine of its own.
-    return bound if bound or current().test_relay is None else list(sessions)
+def caller() -> Caller:
+    return Caller(threading.get_ident(), _task())
 
 
-def _is_idle(use: Use) -> bool:
-    session = use.session()
-    return use.committed and not (session is not None and session.in_transaction())
-
-
-def _task() -> "weakref.ref[asyncio.Task[Any]] | None":
+def _task() -> _Task | None:
     task = None if asyncio._get_running_loop() is None else asyncio.current_task()
     return None if task is None else weakref.ref(task)
-
-
-def _is_threadpool() -> bool:
-    """Returns whether this is one of the threads on which Starlette runs blocking endpoints and dependencies."""
-    return type(threading.current_thread()).__module__.startswith("anyio.")
-
-
-def _in_dependency() -> bool:
-    """Returns whether this thread of the pool was asked to enter a generator, as for a dependency with ``yield``."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_back is not None:
-        if str(frame.f_back.f_globals.get("__name__")).startswith("anyio."):
-            return frame.f_code.co_name == "__enter__"
-        frame = frame.f_back
-    return False

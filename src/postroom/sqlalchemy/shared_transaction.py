@@ -2,31 +2,32 @@
 
 Applications commit and roll back in their helpers, and open sessions of their own. So while such a transaction is
 open, ``Engine.connect`` returns a guest in that context: a ``Connection`` that takes nothing from the pool, and runs
-its statements in the transaction. A guest's first write sets a savepoint, which its commit releases, and to which its
-rollback returns. If a rollback would also undo what another guest has written, the whole transaction fails instead.
+its statements in the transaction. A guest's first statement sets a savepoint, which its commit releases, and to which
+its rollback returns. If a rollback would also undo what another guest has written, the whole transaction fails
+instead.
 
-SQLAlchemy has no public hook for this. Everything that depends on its private names is in this module.
+Which guest has written is asked only when guests take turns or one is left open, so a worker with one session pays
+nothing for it.
 """
 
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
 from postroom.errors import DeclarationError, PostroomError
+from postroom.outbox.connection import OWN_STATEMENT
 
 from .binding import Binding
+from .internals import BorrowedConnection, intercept_connections, is_autocommit
+from .writes import BOOKKEEPING, Evidence, Mark, evidence_of
 
 T = TypeVar("T")
-
-# Postroom's own threads use its tables outside the transaction.
-_WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\s(?![\w\s]*\bpostroom_)", re.IGNORECASE)
 
 _current: ContextVar["SharedTransaction | None"] = ContextVar("postroom_shared_transaction", default=None)
 
@@ -52,7 +53,10 @@ class SharedTransaction:
         self._queue = queue
         self._savepoints = count()
         self._guests: list[Guest] = []
-        self._writers: list[Guest] = []  # those with uncommitted writes, in the order of their savepoints
+        self._open: list[Guest] = []  # those with a savepoint, in the order of their savepoints
+        self._latest: Guest | None = None  # the one that has run the latest statement
+        self._mark = Mark(connection)  # where the turn of that guest has begun
+        self._outsiders: dict[Connection, Mark] = {}
 
     def run(self, act: Callable[[], T]) -> T:
         """Calls ``act`` in the transaction, and commits unless it raises."""
@@ -84,7 +88,7 @@ class SharedTransaction:
         """Returns whether a commit would store what the guests have committed, and nothing else."""
         if self.connection.invalidated or not self.connection.connection.is_valid:
             self.failure = "its connection was lost or closed"
-        elif self._writers and not self.failure:
+        elif not self.failure and any(map(self.has_written, self._open)):
             self.failure = (
                 "a session of its worker has written, and was neither committed nor closed. Commit it, or use the "
                 "current session"
@@ -98,12 +102,28 @@ class SharedTransaction:
             engine.dialect.is_async == own.dialect.is_async and self._binding.owns(engine)
         )
 
-    def before_statement(self, connection: Connection, statement: str) -> None:
-        """Refuses a write to the bound database that would be outside the transaction."""
-        if isinstance(connection, Guest) or connection is self.connection or not _WRITE.match(statement):
-            return
-        if not self._binding.owns(connection):
-            return
+    # What other connections to the bound database do
+
+    def before_outside_statement(self, connection: Connection, context: Any) -> None:
+        """Refuses a statement that is known to be a write. Any other is judged after it has run."""
+        if self._is_outside(connection, context):
+            if evidence_of(context) is Evidence.WRITES:
+                self._refuse_outside_write(connection)
+            self._outsiders[connection] = Mark(connection)
+
+    def after_outside_statement(self, connection: Connection) -> None:
+        """Refuses a statement that has written, and discards its connection, so that nothing can commit it."""
+        mark = self._outsiders.pop(connection, None)
+        if mark is not None and (mark.evidence is Evidence.WRITES or mark.has_written()):
+            connection.invalidate()
+            self._refuse_outside_write(connection)
+
+    def _is_outside(self, connection: Connection, context: Any) -> bool:
+        is_inside = isinstance(connection, Guest) or connection is self.connection
+        is_postrooms = context is not None and OWN_STATEMENT in context.execution_options
+        return not (is_inside or is_postrooms) and self._binding.owns(connection)
+
+    def _refuse_outside_write(self, connection: Connection) -> None:
         if connection.dialect.is_async == self.connection.dialect.is_async:
             why = "its session or connection was in use before the transaction began"
         else:
@@ -128,58 +148,92 @@ class SharedTransaction:
             return self.connection.shared.savepoint_name()
         return f"postroom_{next(self._savepoints)}"
 
-    def write(self, guest: "Guest") -> None:
-        if guest not in self._writers:
-            guest.savepoint, guest.is_entangled = self.savepoint_name(), False
-            self._writers.append(guest)
-            self.connection.exec_driver_sql(f"SAVEPOINT {guest.savepoint}")
-        for later in self._writers[self._writers.index(guest) + 1 :]:
-            later.is_entangled = True
+    def before_statement(self, guest: "Guest") -> None:
+        if guest is not self._latest or guest not in self._open:
+            self._end_turn()
+            self._latest = guest
+            for other in self._open:
+                other.is_followed |= other is not guest
+        if guest not in self._open:
+            guest.savepoint = self.savepoint_name()
+            guest.is_writer = guest.is_entangled = guest.is_followed = False
+            self._open.append(guest)
+            self._execute(f"SAVEPOINT {guest.savepoint}")
+
+    def has_written(self, guest: "Guest") -> bool:
+        """Returns whether the guest has uncommitted writes."""
+        if guest is self._latest:
+            self._end_turn()
+        return guest in self._open and guest.is_writer
 
     def commit(self, guest: "Guest") -> None:
-        if guest not in self._writers:
+        if guest not in self._open:
             return
-        for earlier in self._writers[: self._writers.index(guest)]:
-            earlier.is_entangled = True
+        if len(self._open) > 1 or guest.is_followed:
+            self._end_turn()
+        for earlier in self._open[: self._open.index(guest)]:
+            earlier.is_entangled |= guest.is_writer
         if self._withdraw(guest):
-            self.connection.exec_driver_sql(f"RELEASE SAVEPOINT {guest.savepoint}")
+            self._execute(f"RELEASE SAVEPOINT {guest.savepoint}")
 
     def roll_back(self, guest: "Guest") -> None:
-        if guest not in self._writers:
+        if guest not in self._open:
             return
+        if guest.is_followed:
+            self._end_turn()
         if not self._withdraw(guest):
-            self.failure = (
-                "one of its worker's sessions was rolled back or closed with uncommitted writes, and another session "
-                "has written since. Commit each session before the next one writes, or use only the current session"
-            )
+            if guest.is_writer:
+                self.failure = (
+                    "one of its worker's sessions was rolled back or closed with uncommitted writes, and another "
+                    "session has written since. Commit each session before the next one writes, or use only the "
+                    "current session"
+                )
             return
         try:
-            self.connection.exec_driver_sql(f"ROLLBACK TO SAVEPOINT {guest.savepoint}")
-            self.connection.exec_driver_sql(f"RELEASE SAVEPOINT {guest.savepoint}")
+            self._execute(f"ROLLBACK TO SAVEPOINT {guest.savepoint}")
+            self._execute(f"RELEASE SAVEPOINT {guest.savepoint}")
         except DBAPIError as error:
             # MariaDB forgets all savepoints at a deadlock. To raise would hide the error that causes this rollback.
             self.failure = f"the database has ended it ({error.orig})"
 
+    def _end_turn(self) -> None:
+        """Attributes the writes since the mark to the guest that has run the latest statement."""
+        guest = self._latest
+        # If the database does not answer, a statement has failed, and only the guest's rollback can repair that.
+        if guest is not None and self._mark.advance() is not False and guest in self._open:
+            guest.is_writer = True
+            for later in self._open[self._open.index(guest) + 1 :]:
+                later.is_entangled = True
+
     def _withdraw(self, guest: "Guest") -> bool:
-        """Removes a writer. Returns whether only its own work follows its savepoint."""
-        is_last = self._writers[-1] is guest
-        self._writers.remove(guest)
-        return is_last and not guest.is_entangled
+        """Ends a guest's transaction. Returns whether its savepoint can be ended too, which also ends all later ones.
+        That of a reader stays if others have run statements since, which may have set savepoints of their own."""
+        place = self._open.index(guest)
+        has_others_writes = guest.is_entangled or any(each.is_writer for each in self._open[place + 1 :])
+        can_end = not guest.is_followed or (guest.is_writer and not has_others_writes)
+        del self._open[place : None if can_end else place + 1]
+        if can_end:
+            self._latest = guest  # so that no other is taken for what ending its savepoint changes
+        return can_end
+
+    def _execute(self, statement: str) -> None:
+        self.connection.exec_driver_sql(statement, execution_options=BOOKKEEPING)
 
 
-class Guest(Connection):
+class Guest(BorrowedConnection):
     """A connection that takes part in a shared transaction."""
 
     def __init__(self, engine: Engine, shared: SharedTransaction) -> None:
         self.shared = shared
         self.savepoint = ""
+        self.is_writer = False
+        self.is_followed = False
+        """Whether another guest has run a statement after this one's savepoint."""
         self.is_entangled = False
         """Whether another guest has written after this one's savepoint."""
         self.after_real_commit = shared.after_commit
         self._refuse_other_level(engine.get_execution_options())
-        # The listeners are added afterwards, because those of ``engine_connect`` would set up the connection again.
-        super().__init__(engine, shared.connection.connection, _has_events=False, _allow_revalidate=False)
-        self.dispatch = self.dispatch._join(engine.dispatch)
+        super().__init__(engine, shared.connection)
         shared.enter(self)
 
     def execution_options(self, **options: Any) -> Connection:
@@ -191,9 +245,6 @@ class Guest(Connection):
             self.rollback()
         finally:
             self.leave()
-
-    def leave(self) -> None:
-        self._dbapi_connection = None
 
     def invalidate(self, exception: BaseException | None = None) -> None:
         """SQLAlchemy calls this if a time limit interrupts a statement. PostgreSQL would go on with it, and keep its
@@ -216,30 +267,25 @@ class Guest(Connection):
                 "the engine that you pass to bind()"
             )
 
-    def _begin_impl(self, transaction: Any) -> None:
-        pass
+    def has_written(self) -> bool:
+        return not self.closed and self.shared.has_written(self)
 
-    def _commit_impl(self) -> None:
+    def on_commit(self) -> None:
         if self.closed:
             raise PostroomError("this session cannot commit, because the transaction of once has ended")
-        if self._has_events:  # a test's fixture listens
-            self.dispatch.commit(self)
         self.shared.commit(self)
 
-    def _rollback_impl(self) -> None:
-        if not self.closed:
-            if self._has_events:
-                self.dispatch.rollback(self)
-            self.shared.roll_back(self)
+    def on_rollback(self) -> None:
+        self.shared.roll_back(self)
 
-    def _savepoint_impl(self, name: str | None = None) -> str:
-        return super()._savepoint_impl(name or self.shared.savepoint_name())  # each connection would count from 1
+    def savepoint_name(self) -> str:
+        return self.shared.savepoint_name()
 
 
 def refuse_autocommit(connection: Connection, queue: str) -> None:
     """Raises DeclarationError if the connection commits each statement by itself."""
     drivers: Any = connection.connection.dbapi_connection
-    if connection._is_autocommit_isolation() or getattr(drivers, "autocommit", False) is True:
+    if is_autocommit(connection) or getattr(drivers, "autocommit", False) is True:
         raise DeclarationError(
             f"queue {queue!r} does something once, which needs a transaction, and the bound engine is in autocommit "
             "mode: pass an engine without it to bind()"
@@ -255,22 +301,23 @@ def _begin_on_sqlite(connection: Connection) -> None:
 
 @cache
 def _intercept_connections() -> None:
-    # On the class, because ``Engine.execution_options`` makes copies of an engine.
-    plain = Engine._connection_cls
-
-    def connect(engine: Engine) -> Connection:
-        shared = current_transaction()
-        return Guest(engine, shared) if shared is not None and shared.admits(engine) else plain(engine)
-
-    Engine._connection_cls = staticmethod(connect)  # type: ignore[assignment]
+    intercept_connections(_guest_for)
     event.listen(Engine, "before_cursor_execute", _before_statement)
+    event.listen(Engine, "after_cursor_execute", _after_statement)
+
+
+def _guest_for(engine: Engine) -> Guest | None:
+    shared = current_transaction()
+    return Guest(engine, shared) if shared is not None and shared.admits(engine) else None
 
 
 def _before_statement(connection: Connection, cursor: Any, statement: str, _: Any, context: Any, many: bool) -> None:
     if isinstance(connection, Guest):
-        # A query needs no savepoint, so a session that only reads can be closed whatever others have written.
-        is_query = getattr(getattr(getattr(context, "compiled", None), "statement", None), "is_select", False)
-        if not (is_query and statement.startswith("SELECT") and " FOR " not in statement):
-            connection.shared.write(connection)
+        connection.shared.before_statement(connection)
+    elif (shared := current_transaction()) is not None:
+        shared.before_outside_statement(connection, context)
+
+
+def _after_statement(connection: Connection, *_: Any) -> None:
     if (shared := current_transaction()) is not None:
-        shared.before_statement(connection, statement)
+        shared.after_outside_statement(connection)

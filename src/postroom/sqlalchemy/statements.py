@@ -7,14 +7,15 @@ from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.util import concurrency
 
 from postroom.errors import PostroomError
 from postroom.outbox.dialect import code_of
 from postroom.runtime.runtime import current
 
 from .binding import Binding
+from .internals import in_greenlet
 from .tables import create_tables, create_temporary_tables
+from .writes import BOOKKEEPING
 
 T = TypeVar("T")
 
@@ -30,14 +31,14 @@ def source_of(binding: Binding) -> Engine | Connection:
     if (test_relay := current().test_relay) is not None and (its := test_relay.database(binding)) is not None:
         source: Engine | Connection = its
         return source
-    if (engine := binding.async_engine) is not None and concurrency.in_greenlet():
+    if (engine := binding.async_engine) is not None and in_greenlet():
         return engine.sync_engine
     return binding.blocking_engine
 
 
 def connected(source: Engine | Connection, act: Callable[[Connection], T]) -> T:
     """Calls ``act`` with a connection to a database that has Postroom's tables."""
-    if (test_relay := current().test_relay) is not None and source.dialect.is_async and not concurrency.in_greenlet():
+    if (test_relay := current().test_relay) is not None and source.dialect.is_async and not in_greenlet():
         return test_relay.on_loop(lambda: connected(source, act))
     if isinstance(source, Connection):
         create_temporary_tables(source)
@@ -77,7 +78,8 @@ def make_tables(source: Engine | Connection) -> None:
 
 def execute(connection: Connection, statement: str, values: Sequence[Any], changes: bool) -> Any:
     """Runs a statement. Returns the number of rows if it ``changes`` some, and otherwise the rows."""
-    result = connection.exec_driver_sql(_with_marks(statement, connection.dialect.paramstyle), tuple(values))
+    statement = _with_marks(statement, connection.dialect.paramstyle)
+    result = connection.exec_driver_sql(statement, tuple(values), execution_options=BOOKKEEPING)
     return result.rowcount if changes else [tuple(row) for row in result]
 
 

@@ -11,6 +11,8 @@ from postroom.errors import PostroomError
 from postroom.outbox import tables
 from postroom.outbox.dialect import vendor_of
 
+from .writes import BOOKKEEPING
+
 
 def create_tables(bind: Connection | Engine) -> None:
     """Creates those of Postroom's tables that the database lacks: the outbox, the inbox and the results.
@@ -45,5 +47,5 @@ def create_temporary_tables(connection: Connection) -> None:
 
 
 def _execute(connection: Connection, statement: str) -> Sequence[Any]:
-    result = connection.exec_driver_sql(statement)
+    result = connection.exec_driver_sql(statement, execution_options=BOOKKEEPING)
     return result.all() if result.returns_rows else ()

@@ -4,22 +4,15 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from greenlet import greenlet  # type: ignore[import-untyped]
-
 from postroom.runtime.worker_loop import WorkerLoop
+from postroom.sqlalchemy.internals import new_greenlet
 
 T = TypeVar("T")
 
 
-class _Caller(greenlet):  # type: ignore[misc]
-    """In a greenlet with this attribute, SQLAlchemy's blocking facades pass each awaitable to the parent."""
-
-    __sqlalchemy_greenlet_provider__ = True
-
-
 def call_with(loop: WorkerLoop, act: Callable[[], T]) -> T:
     """Calls ``act`` on this thread, and runs only its statements on the loop. So it may block, as in production."""
-    caller = _Caller(act)
+    caller = new_greenlet(act)
     caller.gr_context = copy_context()
     passed: Any = caller.switch()
     while not caller.dead:

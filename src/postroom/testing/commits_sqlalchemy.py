@@ -8,23 +8,21 @@ import asyncio
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
-from sqlalchemy.orm.session import _sessions
-from sqlalchemy.util import concurrency
 
 from postroom.errors import PostroomError
 from postroom.outbox.rows import Transaction
 from postroom.runtime.worker_loop import WorkerLoop, awaiting
+from postroom.sqlalchemy.binding import Binding
+from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
 
+from .async_connection import call_with
 from .write import Write, next_number
-
-if TYPE_CHECKING:
-    from postroom.sqlalchemy.binding import Binding
 
 T = TypeVar("T")
 
@@ -36,8 +34,8 @@ class SQLAlchemyWatcher:
         self._engines: list[Engine] = []
         self._outer: list[Connection] = []
         self._loop: asyncio.AbstractEventLoop | None = None
-        for session in list(_sessions.values()):  # fixtures may have begun them
-            for connection in _connections_of(session):
+        for session in all_sessions():  # fixtures may have begun them
+            for connection in connections_of(session):
                 self._began(session, None, connection)
         self._listen(Session, "after_begin", self._began)
         self._listen(Session, "after_commit", self._committed)
@@ -46,7 +44,7 @@ class SQLAlchemyWatcher:
     def watch(self, transaction: Transaction, write: Write) -> None:
         connection = transaction.core
         transaction.execute("SELECT 1", ())  # like an insert, this begins a transaction and fails in a broken one
-        if connection._is_autocommit_isolation():
+        if is_autocommit(connection):
             write.commit()
             return
         if connection not in self._connections:
@@ -60,10 +58,10 @@ class SQLAlchemyWatcher:
         session = transaction.connection
         self._connections[connection].open[write] = weakref.ref(session) if session is not connection else None
 
-    def database(self, binding: "Binding") -> Connection | Engine | None:
+    def database(self, binding: Binding) -> Connection | Engine | None:
         """Returns the connection that the test's sessions are bound to. Without one, returns the test's engine if it
         has published in that and never in the bound one."""
-        is_async = binding.async_engine is not None and concurrency.in_greenlet()
+        is_async = binding.async_engine is not None and in_greenlet()
         outer = [each for each in [*binding.connections(), *self._outer] if not each.closed and each.in_transaction()]
         if outer:
             return min(outer, key=lambda each: (each.dialect.is_async != is_async, not binding.owns(each)))
@@ -78,8 +76,6 @@ class SQLAlchemyWatcher:
                 "this test's database connection is async, so only its event loop can record what runs once: write "
                 "an async test, and await adrain()"
             )
-        from .async_connection import call_with  # only async applications have greenlet
-
         return call_with(WorkerLoop(loop), act)
 
     def _listen(self, target: Any, name: str, listener: Any) -> None:
@@ -88,29 +84,22 @@ class SQLAlchemyWatcher:
 
     def _began(self, session: Session, transaction: Any, connection: Connection) -> None:
         self._loop = asyncio._get_running_loop() or self._loop
-        if _connections_of(session).get(connection) and connection not in self._outer:
+        if connections_of(session).get(connection) and connection not in self._outer:
             self._outer.append(connection)
 
     def _committed(self, session: Session) -> None:
         if not session.in_nested_transaction():
-            for connection in _connections_of(session).keys() & self._connections.keys():
+            for connection in connections_of(session).keys() & self._connections.keys():
                 self._connections[connection].session_committed(session)
 
     def _rolled_back(self, session: Session) -> None:
-        for connection in _connections_of(session).keys() & self._connections.keys():
+        for connection in connections_of(session).keys() & self._connections.keys():
             self._connections[connection].session_rolled_back()
 
     def _failed(self, context: Any) -> None:
         if (watched := self._connections.get(context.connection)) is not None:
             aborts = context.dialect.name == "postgresql" and isinstance(context.sqlalchemy_exception, DBAPIError)
             watched.failed(aborts)
-
-
-def _connections_of(session: Session) -> dict[Connection, bool]:
-    """Returns the connections in the session's transaction, each with whether it was given and not checked out."""
-    transaction = session.get_transaction()
-    found = () if transaction is None else list(transaction._connections.values())
-    return {connection: not is_own for connection, _, _, is_own in found}
 
 
 class _Watched:

@@ -1,8 +1,8 @@
 """The surroundings of a step's function: its idempotency key, and in an async flow its thread and its time limit."""
 
 import os
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -44,6 +44,17 @@ def idempotent(key: str) -> Iterator[None]:
     token, database = _key.set(key), current().database
     try:
         with nullcontext() if database is None else database.around_step():
+            yield
+    finally:
+        _key.reset(token)
+
+
+@asynccontextmanager
+async def idempotent_async(key: str) -> AsyncIterator[None]:
+    """Surrounds the call of a step's function in an async flow."""
+    token, database = _key.set(key), current().database
+    try:
+        async with nullcontext() if database is None else database.around_async_step():
             yield
     finally:
         _key.reset(token)

@@ -12,7 +12,7 @@ from postroom.queues.queue import Queue
 from postroom.runtime.attempt import current_attempt
 
 from . import steps
-from .calling import call_in_thread, call_step, idempotent
+from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
@@ -254,7 +254,7 @@ class AsyncRun(_Operations):
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)
 
-        with idempotent(step.key):
+        async with idempotent_async(step.key):
             return await call_step(current_attempt(), call, self._options.timeout or execution.definition.timeout)
 
     async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:

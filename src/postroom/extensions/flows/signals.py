@@ -9,6 +9,7 @@ import msgspec
 from postroom.brokers.questions import Cancelling
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.results.states import ENDED, FlowState, StepState
+from postroom.publish.at_call import joins_at_call
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
 from postroom.queues import registry
 from postroom.queues.queue import SIGNALS_SUFFIX, Queue
@@ -57,6 +58,7 @@ def notify_flow(
     queue_json_publish(_signals_of(queue), event, outbox=outbox, using=using, connection=connection)
 
 
+@joins_at_call
 async def anotify_flow(
     queue: Queue[Any] | str,
     flow_id: str,

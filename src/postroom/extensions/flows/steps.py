@@ -27,7 +27,7 @@ from postroom.wire.codec import TOO_DEEP
 from postroom.wire.message import Message
 from postroom.wire.reply import WrongReply
 
-from .calling import call_in_thread, call_step, idempotent
+from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, in_async_transaction, in_transaction
 from .failure import FAILURES, Failure, failure_of, is_last
@@ -221,7 +221,7 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
     try:
         function, act = _prepare(attempt, call)
         limit = call.timeout or definition.timeout
-        with idempotent(attempt.messages[0].id):
+        async with idempotent_async(attempt.messages[0].id):
             if call.once:
                 once = partial(_once, definition, attempt, function)
                 return Finished(*await call_step(attempt, partial(in_async_transaction, once, act), limit))

@@ -1,0 +1,40 @@
+"""Calls blocking functions from places where an event loop may be running."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from typing import TypeVar
+
+from sqlalchemy.orm import Session
+
+from .binding import binds_in
+from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet
+
+T = TypeVar("T")
+
+
+def can_wait() -> bool:
+    """Returns whether this is blocking code that SQLAlchemy runs on an event loop, such as a listener."""
+    return asyncio._get_running_loop() is not None and in_greenlet()
+
+
+def call_blocking(act: Callable[[], T]) -> T:
+    """Calls a function that blocks. Where ``can_wait`` is true it runs on a thread, and the event loop goes on."""
+    return wait_in_greenlet(in_thread(act)) if can_wait() else act()
+
+
+def in_thread(act: Callable[[], T]) -> Awaitable[T]:
+    """Starts a function on another thread, which goes on if the task is cancelled."""
+    return asyncio.shield(asyncio.get_running_loop().run_in_executor(None, copy_context().run, act))
+
+
+async def call_on_session(session: Session | None, act: Callable[[], T]) -> T:
+    """Calls a function that uses the connections of a session, in the way that their driver needs."""
+    if session is None or not session.in_transaction():
+        return act()
+    bind = next(binds_in(session), None)
+    if bind is not None and bind.dialect.is_async:
+        return await run_in_greenlet(act)
+    if bind is None or bind.dialect.name == "sqlite":  # it waits for no server, and may insist on its own thread
+        return act()
+    return await in_thread(act)

@@ -1,0 +1,152 @@
+"""Keeps the sessions of one event from the next.
+
+Each event has its own instances of the bound scoped sessions, which are closed when it ends. If it fails, the
+transactions that it has begun in other sessions are rolled back, because such a session may serve the next event too.
+"""
+
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from postroom.runtime.runtime import current
+
+from . import sessions
+from .sessions import Caller, Scope, caller
+
+log = logging.getLogger("postroom")
+
+Ending = tuple[Session, Callable[[], None]]
+"""A session, and the function that closes it or rolls it back."""
+
+running: Final[ContextVar["EventSessions | None"]] = ContextVar("postroom_event_sessions", default=None)
+
+
+class EventSessions:
+    """The sessions of one run of a worker, on all threads and tasks that have its context."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
+        self.scoped: dict[Hashable, tuple[Any, Caller]] = {}
+        self.begun: weakref.WeakKeyDictionary[SessionTransaction, Caller] = weakref.WeakKeyDictionary()
+        self._busy: set[int] = set()
+        self._is_over = False
+
+    def end(self) -> list[Ending]:
+        """Returns what must be done at the end of the event. A session stays as it is while its thread or task is
+        still running, as it may be after a time limit."""
+        self._is_over = True
+        return self._endings(lambda owner: not self._is_running(owner))
+
+    def _endings(self, includes: Callable[[Caller], bool]) -> list[Ending]:
+        endings: list[Ending] = []
+        for key, (scoped, owner) in list(self.scoped.items()):
+            if includes(owner) and self.scoped.pop(key, None) is not None:
+                session = getattr(scoped, "sync_session", scoped)
+                endings.append((session, partial(_or_warn, session.close)))
+        if self.scope.failed:
+            endings += [
+                (session, partial(_or_warn, session.rollback))
+                for session, owner in self._transactions()
+                # In a test, the rollback of a session on a given connection may undo the test's own data.
+                if includes(owner) and not (current().test_relay and isinstance(session.bind, Connection))
+            ]
+        return endings
+
+    def is_on_busy_thread(self, session: Session | None) -> bool:
+        return any(its is session and owner.thread in self._busy for its, owner in self._transactions())
+
+    @contextmanager
+    def on_thread(self, scope: Scope | None) -> Iterator[None]:
+        """Surrounds a call that the event has handed to a pool's thread, with or without its context."""
+        thread, outer_event, outer_scope = threading.get_ident(), running.set(self), sessions.scope.set(scope)
+        self._busy.add(thread)
+        try:
+            yield
+        finally:
+            self._busy.discard(thread)
+            running.reset(outer_event)
+            sessions.scope.reset(outer_scope)
+            sessions.forget_inherited()
+            if self._is_over:
+                for _, end in self._endings(lambda owner: owner.thread == thread):
+                    end()
+
+    def _transactions(self) -> list[tuple[Session, Caller]]:
+        """Returns the sessions that are still in a transaction which this event has begun."""
+        begun = list(self.begun.items()) if self.begun else []
+        return [(its.session, owner) for its, owner in begun if its.session.get_transaction() is its]
+
+    def _is_running(self, owner: Caller) -> bool:
+        task = None if owner.task is None or owner.task == self.scope.task else owner.task()
+        return owner.thread in self._busy or (task is not None and not task.done())
+
+
+def _or_warn(end: Callable[[], None]) -> None:
+    try:
+        end()
+    except SQLAlchemyError as error:
+        # The transaction is gone in any case, and the event must not run again because of this.
+        log.warning("a session that a worker has left open could not be ended: %s", error)
+
+
+def note_transaction(transaction: SessionTransaction) -> None:
+    """Records that the running event, if there is one, has begun this transaction."""
+    if (event := running.get()) is not None:
+        event.begun[transaction] = caller()
+
+
+def separate_by_event(scoped: Any) -> None:
+    """Gives each event its own instances of a ``scoped_session`` or ``async_scoped_session``. It is idempotent."""
+    if not isinstance(scoped.registry, _Registry):
+        scoped.registry = _Registry(scoped.registry, scoped.session_factory)
+
+
+class _Registry:
+    """Takes the place of a scoped session's registry. Outside events it leaves everything to the original."""
+
+    def __init__(self, original: Any, create: Callable[[], Any]) -> None:
+        self._original = original
+        self._create = create
+        self._scope_key = getattr(original, "scopefunc", threading.get_ident)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+    def __call__(self) -> Any:
+        if (event := self._event()) is None:
+            return self._original()
+        if not self.has():
+            self.set(self._create())
+        return event.scoped[self._key()][0]
+
+    def has(self) -> bool:
+        return bool(self._original.has()) if (event := self._event()) is None else self._key() in event.scoped
+
+    def set(self, session: Any) -> None:
+        if (event := self._event()) is None:
+            self._original.set(session)
+        else:
+            event.scoped[self._key()] = session, caller()
+
+    def clear(self) -> None:
+        if (event := self._event()) is None:
+            self._original.clear()
+        else:
+            event.scoped.pop(self._key(), None)
+
+    def _key(self) -> Hashable:
+        return self, self._scope_key()
+
+    def _event(self) -> EventSessions | None:
+        event = running.get()
+        # A test's own session may be the only one that sees the test's data, so its workers use that one.
+        return None if event is not None and current().test_relay is not None and self._original.has() else event

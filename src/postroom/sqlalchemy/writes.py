@@ -1,0 +1,250 @@
+"""Answers whether a connection or a session has written something. It never reads the text of a statement.
+
+The ORM knows the objects that are not flushed yet, and the database knows the rest. PostgreSQL is asked with a query,
+and SQLite's driver has a counter. Other databases report the affected rows of each statement, which are added up.
+"""
+
+import weakref
+from collections.abc import Callable
+from enum import IntEnum
+from functools import cache
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session, SessionTransactionOrigin
+
+from postroom.outbox.after_commit import is_in_transaction
+from postroom.outbox.connection import OWN_STATEMENT
+
+from .internals import in_greenlet
+
+BOOKKEEPING: Final = {OWN_STATEMENT: "bookkeeping"}
+"""The execution options of statements for the inbox and the results, which do not count as writes."""
+
+_TALLY: Final = "postroom.tally"
+_WRITES: Final = "postroom.writes"
+
+_HAS_ID: Final = "SELECT count(pg_catalog.txid_current_if_assigned())"
+# SELECT FOR UPDATE and nextval() give a transaction an id too. Only a write also holds a table in a mode that is
+# stronger than those of SELECT, and the rollback of a savepoint releases that lock again.
+_CHANGES: Final = """
+SELECT count(*) + coalesce(sum(
+    pg_catalog.pg_stat_get_xact_tuples_inserted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
+    + pg_catalog.pg_stat_get_xact_tuples_deleted(relation)), 0)
+FROM pg_catalog.pg_locks
+WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation'
+  AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')
+  AND NOT EXISTS (
+    SELECT FROM pg_catalog.pg_class
+    WHERE oid = relation AND (relkind IN ('S', 'i', 'I', 't') OR relname IN ('postroom_inbox', 'postroom_results'))
+    OFFSET 0)
+"""
+
+
+class Evidence(IntEnum):
+    """What SQLAlchemy has seen of a transaction. It decides only if the database cannot be asked."""
+
+    ONLY_READS = 0
+    DOUBT = 1
+    WRITES = 2
+
+
+class _Tally:
+    """Counts the statements of one driver's connection by their ``Evidence``, and those that have failed."""
+
+    def __init__(self) -> None:
+        self.statements = [0, 0, 0]
+        self.errors = 0
+        self.changes = 0
+        """The writes that have succeeded."""
+        self.bookkeeping_rows = 0
+        self.marks: weakref.WeakSet[Mark] = weakref.WeakSet()
+
+
+class Mark:
+    """A moment in the transaction of a connection. ``ask`` replaces the question to the database."""
+
+    def __init__(self, connection: Connection, ask: Callable[[], bool | None] | None = None) -> None:
+        self.connection = connection
+        self._ask = ask
+        self._tally = _tally_of(connection)
+        self.reset()
+
+    def reset(self) -> None:
+        """Moves the mark to the present."""
+        self._statements, self._errors = self._tally.statements.copy(), self._tally.errors
+        self._changes = None if self._ask is not None else self._count_changes()
+
+    def has_written(self) -> bool | None:
+        """Returns whether the connection has uncommitted writes from after the mark. Returns None if the database
+        does not answer, because the transaction has failed or the connection is lost."""
+        if self._is_out_of_reach():
+            return self.evidence > Evidence.ONLY_READS
+        if self._ask is not None:
+            return self._ask()
+        changes = self._count_changes()
+        if changes is None or self._changes is None:
+            return None
+        return (
+            changes != self._changes and is_in_transaction(self.connection.connection.driver_connection) is not False
+        )
+
+    def advance(self) -> bool | None:
+        """Returns what ``has_written`` does, and moves the mark to the present."""
+        before = self._changes
+        self.reset()
+        return None if before is None or self._changes is None else self._changes != before
+
+    @property
+    def evidence(self) -> Evidence:
+        now = self._tally.statements
+        return max((each for each in Evidence if now[each] != self._statements[each]), default=Evidence.ONLY_READS)
+
+    @property
+    def errors(self) -> int:
+        """How many statements have failed since the mark."""
+        return self._tally.errors - self._errors
+
+    def _is_out_of_reach(self) -> bool:
+        dialect = self.connection.dialect
+        return dialect.is_async and dialect.name == "postgresql" and not in_greenlet()
+
+    def _count_changes(self) -> int | None:
+        """Returns a number that changes when the transaction writes, or None if the database does not answer."""
+        connection = self.connection
+        if connection.closed or connection.invalidated:
+            return None
+        try:
+            drivers: Any = connection.connection.driver_connection
+            if connection.dialect.name == "sqlite":
+                return int(drivers.total_changes) - self._tally.bookkeeping_rows
+            if connection.dialect.name != "postgresql" or is_in_transaction(drivers) is None:
+                return self._tally.changes
+            if drivers.is_closed() if hasattr(drivers, "is_closed") else drivers.closed:
+                return None
+            # A query would begin the transaction, and the application could no longer set its isolation level.
+            return _scalar(connection, _CHANGES) if is_in_transaction(drivers) and _scalar(connection, _HAS_ID) else 0
+        except Exception:  # noqa: BLE001 - the errors of the drivers have no common class
+            return None
+
+
+def _scalar(connection: Connection, query: str) -> int:
+    """Runs a query on the driver's cursor, so that the application's listeners and query counters do not see it."""
+    cursor = connection.connection.cursor()
+    try:
+        cursor.execute(query)
+        return int(cursor.fetchall()[0][0])
+    finally:
+        cursor.close()
+
+
+class Writes:
+    """The writes of a session's current transaction. This object may outlive a session that is never closed."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = weakref.ref(session)
+        self.marks: list[Mark] = []
+        """A mark at the beginning of each connection that the session has taken."""
+        self.has_added = False
+        self.has_events = False
+        """Whether events are written. In a test the database does not know that, because the fixture keeps them."""
+        self.has_failed_flush = False
+        self._interrupted: list[Mark] = []
+
+    def begin(self, mark: Mark) -> None:
+        """Adds a connection. In tests several sessions share one, and none must be taken for the others' writes."""
+        others = mark._tally.marks
+        self._interrupted += [each for each in others if each._ask is None and each.has_written() is False]
+        others.add(mark)
+        self.marks.append(mark)
+
+    def end(self) -> None:
+        for mark in self.marks:
+            mark._tally.marks.discard(mark)
+        for mark in self._interrupted:
+            mark.reset()
+        self.marks, self._interrupted = [], []
+        self.has_added = self.has_events = self.has_failed_flush = False
+
+    def exist(self) -> bool | None:
+        """Returns whether a commit would store anything. Returns None if the transaction has failed or is lost."""
+        if self.has_failed_flush:
+            return None
+        if self._are_pending():
+            return True
+        return self.are_in_database()
+
+    def are_in_database(self) -> bool | None:
+        answers = {mark.has_written() for mark in self.marks}
+        return None if None in answers else self.has_events or True in answers
+
+    @property
+    def evidence(self) -> Evidence:
+        if self.has_failed_flush or self.has_events or self._are_pending():
+            return Evidence.WRITES
+        return max((mark.evidence for mark in self.marks), default=Evidence.ONLY_READS)
+
+    @property
+    def errors(self) -> int:
+        """How many failures of this transaction the application has seen."""
+        return self.has_failed_flush + sum(mark.errors for mark in self.marks)
+
+    def are_announced(self) -> bool:
+        """Returns whether the application has begun the transaction explicitly."""
+        session = self._session()
+        transaction = None if session is None else session.get_nested_transaction() or session.get_transaction()
+        return transaction is not None and transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
+
+    def _are_pending(self) -> bool:
+        session = self._session()
+        if session is None:
+            return self.has_added
+        return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+
+
+def writes_of(session: Session) -> Writes:
+    writes: Writes | None = session.info.get(_WRITES)
+    if writes is None or writes._session() is not session:
+        writes = session.info[_WRITES] = Writes(session)
+    return writes
+
+
+def evidence_of(context: Any) -> Evidence:
+    """Returns what SQLAlchemy knows of a statement before it runs, from the construct that it was compiled from."""
+    statement = getattr(context, "invoked_statement", None)
+    if getattr(statement, "is_dml", False):
+        return Evidence.WRITES
+    return Evidence.ONLY_READS if getattr(statement, "is_select", False) else Evidence.DOUBT
+
+
+@cache
+def count_statements() -> None:
+    """Begins to keep the tallies of all connections. It is idempotent."""
+    event.listen(Engine, "after_cursor_execute", _executed)
+    event.listen(Engine, "handle_error", _failed)
+
+
+def _tally_of(connection: Connection) -> _Tally:
+    tally: _Tally | None = connection.info.get(_TALLY)
+    return tally or connection.info.setdefault(_TALLY, _Tally())
+
+
+def _executed(connection: Connection, cursor: Any, statement: str, values: Any, context: Any, many: bool) -> None:
+    tally, evidence = _tally_of(connection), evidence_of(context)
+    if evidence is Evidence.DOUBT:
+        rows = max(0, cursor.rowcount) if cursor.description is None else 0
+        if context is not None and context.execution_options.get(OWN_STATEMENT) == BOOKKEEPING[OWN_STATEMENT]:
+            tally.bookkeeping_rows += rows
+            return
+        evidence = Evidence.WRITES if rows else evidence
+    tally.statements[evidence] += 1
+    tally.changes += evidence is Evidence.WRITES
+
+
+def _failed(context: Any) -> None:
+    connection = context.connection
+    if connection is not None and not (connection.closed or connection.invalidated):
+        tally, is_refused = _tally_of(connection), isinstance(context.sqlalchemy_exception, IntegrityError)
+        tally.errors += 1
+        tally.statements[Evidence.WRITES if is_refused else evidence_of(context.execution_context)] += 1

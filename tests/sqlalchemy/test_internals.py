@@ -1,0 +1,49 @@
+"""Only one module reaches behind SQLAlchemy's public interface, and only for versions that are declared."""
+
+import ast
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+import sqlalchemy
+from sqlalchemy.orm import Session, SessionTransaction
+
+import postroom
+from postroom.sqlalchemy.version import LOWEST
+
+SOURCE = Path(postroom.__file__).parent
+
+
+def test_no_other_module_uses_a_private_name() -> None:
+    classes = (sqlalchemy.Engine, sqlalchemy.Connection, Session, SessionTransaction)
+    private = {name for each in classes for name in [*dir(each), *each.__annotations__] if name.startswith("_")}
+    found = []
+    for path in SOURCE.rglob("*.py"):
+        source = path.read_text()
+        if "sqlalchemy" not in source or path.name == "internals.py":
+            continue
+        found += [(path.name, name) for name in ("sqlalchemy.util", "sqlalchemy import util") if name in source]
+        for node in ast.walk(ast.parse(source)):
+            is_foreign = isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
+            if is_foreign and node.attr in private and not node.attr.endswith("__"):
+                found.append((path.name, node.attr))
+    assert found == []
+
+
+def test_the_extra_declares_the_lowest_version() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    assert project["optional-dependencies"]["sqlalchemy"] == [f"sqlalchemy>={'.'.join(map(str, LOWEST))},<3"]
+
+
+@pytest.mark.parametrize("version", ["1.4.54", "2.0.23"])
+def test_an_older_version_is_refused_by_name(version: str) -> None:
+    script = f"""
+import sqlalchemy
+sqlalchemy.__version__ = {version!r}
+from postroom.sqlalchemy import bind
+bind(sqlalchemy.create_engine("sqlite://"))
+"""
+    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True).stderr
+    assert f"needs SQLAlchemy 2.0.24 or newer, and {version} is installed" in said

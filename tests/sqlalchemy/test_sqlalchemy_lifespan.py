@@ -1,0 +1,25 @@
+"""An engine that a lifespan creates works, or the message says what to write instead."""
+
+import pytest
+
+from testbed.waiting import PATIENCE
+from tests.consumer.conftest import stage
+from tests.consumer.stage import Stage
+
+__all__ = ["stage"]
+
+APP = "tests.apps.engine_in_lifespan"
+
+
+def test_once_works_and_the_relays_blind_spot_is_reported(stage: Stage) -> None:
+    assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
+    stage.consumer("--all", app=APP)
+    stage.until(lambda: stage.ns() == [7])
+    stage.until(lambda: 'configure(outbox="shop.database:connect")' in stage.log())
+
+
+@pytest.mark.parametrize("binds_at_import", ["", "yes"])
+def test_such_an_engine_cannot_name_the_broker(stage: Stage, binds_at_import: str) -> None:
+    command = ("-m", "postroom", "process_queue", "--all", "--app", APP)
+    assert stage.fork(*command, POSTROOM_BROKER="database", BINDS_AT_IMPORT=binds_at_import).wait(PATIENCE) != 0
+    assert "if a lifespan creates the engine, name the broker by its URL" in stage.log()
