@@ -171,6 +171,27 @@ print(len(pids))
     assert run(site, script) == ["ada,public", "ada,public", "bob,public", "public", "1"]
 
 
+@pytest.mark.parametrize("max_age", [0, 60])
+def test_a_tenant_ends_with_its_event_but_the_connection_stays(
+    tmp_path: Path, database: Database, max_age: int
+) -> None:
+    settings = """
+SHARED_APPS = INSTALLED_APPS = [*INSTALLED_APPS, "django.contrib.contenttypes"]
+TENANT_LIMIT_SET_CALLS = True
+"""
+    its = {**database.django, "ENGINE": "django_tenants.postgresql_backend", "CONN_MAX_AGE": max_age}
+    script = """
+pids = set()
+for schema in ("ada", "bob", "ada"):
+    with event():
+        print(ask("SHOW search_path"))
+        connection.set_schema(schema, include_public=False)
+        pids.add(ask("SELECT pg_backend_pid()"))
+print(len(pids))
+"""
+    assert run(project(tmp_path, its, settings), script) == ["public", "public", "public", "1"]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("options", [{}, {"pool": True}], ids=["plain", "pool"])
 def test_close_all_leaves_no_socket(tmp_path: Path, database: Database, options: dict[str, object]) -> None:

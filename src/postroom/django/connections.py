@@ -1,20 +1,26 @@
 """Manages database connections around each ``consume``, as Django does around each request.
 
-A database connection that is broken or older than CONN_MAX_AGE is closed before and after ``consume``, on the thread
-that uses it. If a transaction is open before ``consume``, it belongs to a test and stays as it is. With the
-default of CONN_MAX_AGE, ``idle_connections`` keeps what Django closes for a later event."""
+On each thread that runs code of an event, a connection that is broken or older than CONN_MAX_AGE is closed before and
+afterwards, an open transaction is rolled back, and Django's wrapper is restored (``wrapper_state``). If a transaction
+is open before the event, it belongs to a test and its connection stays as it is. With the default of CONN_MAX_AGE,
+``idle_connections`` keeps what Django closes for a later event."""
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+import select
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final
 
 from asgiref.local import Local
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.conf import settings
 from django.core.cache import caches
-from django.db import Error, connections
+from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
@@ -24,10 +30,13 @@ from postroom.runtime.extension import Handler
 from postroom.wire.event import Event
 
 from . import idle_connections
+from .wrapper_state import WrapperState
 
 log = logging.getLogger("postroom")
 
+_IDLE: Final = 0  # libpq's PQTRANS_IDLE
 _RUNS_A_STATEMENT: Final = 1  # libpq's PQTRANS_ACTIVE
+_IN_TRANSACTION: Final = 1  # MySQL's SERVER_STATUS_IN_TRANS
 
 
 class FreshConnections(ConsumeMiddleware):
@@ -46,6 +55,10 @@ class FreshConnections(ConsumeMiddleware):
 
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
+
+    @contextmanager
+    def around_thread(self) -> Iterator[None]:
+        yield from _on_this_thread()
 
 
 def _when_connected(connection: Any, **kwargs: Any) -> None:
@@ -83,77 +96,204 @@ def close_all() -> None:
 
 
 def with_fresh_connections(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
-    """Closes stale database connections before and after the worker. Middleware for ``around_consume``."""
+    """Keeps the database connections of the worker apart from those of other events, on its own thread and on that of
+    ``sync_to_async``. Middleware for ``around_consume``."""
     if settings.FORCE_SCRIPT_NAME:
         set_script_prefix(settings.FORCE_SCRIPT_NAME)  # `django.setup()` sets it only for its own thread
-    if asyncio._get_running_loop() is not None:
-        yield from _around_async_worker()
-        return
-    held = _before()
+    thread = _EventThread()
+    token = SyncToAsync.thread_sensitive_context.set(_IN_AN_EVENT)
+    _event_thread.set(thread)
+    succeeded = False
+    try:
+        yield from _on_this_thread() if asyncio._get_running_loop() is None else _in_this_task()
+        succeeded = True
+    finally:
+        thread.end(succeeded)
+        try:  # noqa: SIM105 - this runs for each event, and ``suppress`` is slower
+            SyncToAsync.thread_sensitive_context.reset(token)
+        except ValueError:  # a generator that was interrupted is deleted in another context
+            pass
+
+
+class _Unfinished(threading.local):
+    """The uses on this thread that have not ended, each with a weak reference to the generator that will end it."""
+
+    def __init__(self) -> None:
+        self.uses: dict[_Use, weakref.ref[Any]] = {}
+
+
+_unfinished = _Unfinished()
+
+
+def _on_this_thread() -> Iterator[None]:
+    """Returns a generator that surrounds an event on this thread. First it ends the uses whose generator a time limit
+    has interrupted. One whose generator still waits belongs to an event that is running this one, as in a test."""
+    uses = _unfinished.uses
+    for earlier in reversed([*uses]) if uses else ():
+        if getattr(uses[earlier](), "gi_frame", None) is None:
+            earlier.end(succeeded=False)
+    use = _Use()
+    generator = _ending(use)
+    uses[use] = weakref.ref(generator)
+    return generator
+
+
+def _ending(use: "_Use") -> Iterator[None]:
     try:
         yield
     except GeneratorExit:
         # A time limit interrupted the middleware, and Python now deletes the generator. Another event may be running.
         raise
     except BaseException:
-        _after(held, succeeded=False)
+        use.end(succeeded=False)
         raise
-    _after(held, succeeded=True)
+    use.end(succeeded=True)
 
 
-_idle: list[ThreadSensitiveContext] = []
-
-
-def _around_async_worker() -> Iterator[None]:
-    """Gives each event of an async worker its own thread for the queries that ``sync_to_async`` runs. By default all
-    tasks share one thread, and the end of one event would close a connection that another is using. The threads are
-    reused, and their connections live as long as CONN_MAX_AGE says."""
-    context = _idle.pop() if _idle else ThreadSensitiveContext()
-    token = SyncToAsync.thread_sensitive_context.set(context)
-    _on_thread_of(context, _before)
-    succeeded = False
-    try:
-        yield
-        succeeded = True
-    finally:
-        SyncToAsync.thread_sensitive_context.reset(token)
-        _on_thread_of(context, lambda: _after(frozenset(), succeeded))
-        _idle.append(context)
-
-
-def _on_thread_of(context: ThreadSensitiveContext, do: Callable[[], object]) -> None:
-    # The thread exists only after a first query. It runs calls in order, so there is no need to wait for this one.
-    executor = SyncToAsync.context_to_thread_executor.get(context)
-    if executor is not None:
-        executor.submit(do)
-
-
-def _before() -> frozenset[str]:
-    """Returns the aliases of the connections that are already in a transaction."""
-    held = set()
+def _in_this_task() -> Iterator[None]:
+    """Removes the wrappers that the task has inherited from a lifespan or its worker's start, which other events
+    share. Async code cannot query through a wrapper, but it can select a tenant there."""
     for each in connections.all(initialized_only=True):
-        if each.in_atomic_block:
-            held.add(each.alias)
-        else:
+        if each.connection is None:
+            del connections[each.alias]
+    yield
+
+
+_idle: list[ThreadPoolExecutor] = []
+"""The threads of ``sync_to_async`` that no event uses. Their connections live as long as CONN_MAX_AGE says."""
+
+
+class _EventThread:
+    """Runs one event's calls of ``sync_to_async`` on a thread that no other event uses meanwhile. By default all
+    tasks share one thread, and so one connection. A task that outlives the event gets another thread."""
+
+    def __init__(self) -> None:
+        self._taken: tuple[ThreadPoolExecutor, Future[_Use]] | None = None
+        self._late: dict[asyncio.Task[Any], _EventThread] | None = None
+
+    def take(self) -> Executor:
+        if self._late is not None:
+            return _of_late_task(self._late).take()
+        if self._taken is None:
+            try:
+                thread = _idle.pop()
+            except IndexError:
+                thread = ThreadPoolExecutor(1)
+            self._taken = thread, thread.submit(_Use)
+        return self._taken[0]
+
+    def end(self, succeeded: bool) -> None:
+        self._late = {}
+        if self._taken is not None:
+            thread, use = self._taken
+            thread.submit(lambda: use.result().end(succeeded))  # it runs calls in order, so nobody has to wait
+            _idle.append(thread)
+
+
+def _of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
+    task = asyncio.current_task()
+    assert task is not None
+    if task not in late:
+        late[task] = _EventThread()
+        task.add_done_callback(lambda ended: late.pop(ended).end(succeeded=True))
+    return late[task]
+
+
+_event_thread: ContextVar[_EventThread] = ContextVar("postroom_django_thread")
+
+
+class _OnEventThread(Executor):
+    """Passes each call of ``sync_to_async`` to the thread of the event that makes it."""
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
+        return _event_thread.get().take().submit(function, *arguments, **keywords)
+
+
+_IN_AN_EVENT: Final = ThreadSensitiveContext()
+SyncToAsync.context_to_thread_executor[_IN_AN_EVENT] = _OnEventThread()
+
+
+class _Use:
+    """One event's use of the calling thread's connections. It begins when it is created."""
+
+    def __init__(self) -> None:
+        self._held: set[str] = set()
+        self._states: dict[str, WrapperState] = {}
+        for each in _wrappers():
+            if each.in_atomic_block:
+                self._held.add(each.alias)
+                continue
             each.queries_log.clear()
             idle_connections.prepare(each)
-            close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
-    return frozenset(held)
+            if each.connection is not None:
+                each.errors_occurred |= _has_unread_input(each)  # Django then checks whether it works
+                close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
+            self._states[each.alias] = WrapperState(each)
+
+    def end(self, succeeded: bool) -> None:
+        for each in _wrappers():
+            if each.alias not in self._held:
+                _clean(each, self._states.get(each.alias), succeeded)
+        _unfinished.uses.pop(self, None)
 
 
-def _after(held: frozenset[str], succeeded: bool) -> None:
-    for each in connections.all(initialized_only=True):
-        if each.alias in held:
-            continue
-        idle_connections.release(each, succeeded)
-        if not each.in_atomic_block:
-            close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
-            continue
+def _wrappers() -> Sequence[Any]:
+    """Returns this thread's wrappers. It creates the default one, because a wrapper that an event creates cannot be
+    restored, and is replaced together with its connection."""
+    default = connections[DEFAULT_DB_ALIAS]
+    return [default] if len(connections.settings) == 1 else connections.all(initialized_only=True)
+
+
+def _has_unread_input(database: Any) -> bool:
+    """Returns whether PostgreSQL has sent something to an idle connection, as it does when it ends the session."""
+    if database.vendor != "postgresql":
+        return False
+    if database.connection.closed:
+        return True
+    poll = select.poll()
+    poll.register(database.connection, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def _clean(database: Any, state: WrapperState | None, succeeded: bool) -> None:
+    """Removes what an event has left on a connection. ``state`` is None if the event has created the wrapper."""
+    alias = database.alias
+
+    def close() -> None:
+        close_or_warn(alias, database.close)
+
+    idle_connections.release(database, succeeded)
+    if database.in_atomic_block:
         # A time limit can interrupt the end of a transaction. Such a transaction is never committed, so the next
         # event must not use it.
-        log.warning("a worker left a transaction open on database %r; it is rolled back", each.alias)
-        close_or_warn(each.alias, each.close)
-        del connections[each.alias]
+        log.warning("a worker left a transaction open on database %r; it is rolled back", alias)
+    if database.in_atomic_block or state is None or state.database is not database:
+        close()
+        connections[alias] = connections.create_connection(alias)
+        return
+    if database.connection is not None:
+        close_or_warn(alias, database.close_if_unusable_or_obsolete)
+    if database.connection is not None and not _is_ready(database, succeeded):
+        close()
+    state.restore(close)
+
+
+def _is_ready(database: Any, succeeded: bool) -> bool:
+    """Returns whether a connection that Django keeps open works and is outside a transaction. Django does not know
+    what was done through the driver, or with a BEGIN of the worker's own."""
+    driver = database.connection
+    try:
+        if not database.autocommit:  # the setting AUTOCOMMIT is off, and the worker has not committed
+            database.rollback()
+        if database.vendor == "postgresql":
+            idle = driver.info.transaction_status == _IDLE
+        elif database.vendor == "sqlite":
+            idle = not driver.in_transaction
+        else:  # PyMySQL has this attribute. Other drivers do not tell
+            idle = not getattr(driver, "server_status", 0) & _IN_TRANSACTION
+        return idle and not database.needs_rollback and (succeeded or not database.autocommit or database.is_usable())
+    except (Error, database.Database.Error):
+        return False
 
 
 def close_or_warn(alias: str, close: Callable[[], None]) -> None:

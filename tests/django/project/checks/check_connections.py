@@ -1,20 +1,24 @@
 """What surrounds a consume: old and broken connections go, a test's transaction stays."""
 
 import asyncio
+import sys
 import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from importlib import import_module
+from types import FrameType
 from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 from django.test import override_settings
 
 from postroom.django import connections as module
 from postroom.django.connections import with_fresh_connections
+from postroom.queues.signals import TimeLimitReached
 
 around = contextmanager(with_fresh_connections)
 Guest = import_module("guests.models").Guest
@@ -155,3 +159,131 @@ def test_the_end_of_one_event_does_not_close_anothers_cursor() -> None:
 
     run_as_executor(run())
     assert len(read) == 500
+
+
+def test_a_task_that_outlives_its_event_shares_no_thread_with_the_next() -> None:
+    async def late(go_on: asyncio.Event) -> list[int]:
+        await go_on.wait()
+        return [await sync_to_async(threading.get_ident)() for _ in range(2)]
+
+    async def run() -> None:
+        go_on = asyncio.Event()
+        with around("q", ()):
+            await sync_to_async(threading.get_ident)()
+            task = asyncio.create_task(late(go_on))
+        with around("q", ()):
+            own = await sync_to_async(threading.get_ident)()
+            go_on.set()
+            first, second = await task
+        assert first == second != own
+
+    run_as_executor(run())
+
+
+def test_async_events_do_not_share_the_wrapper_of_a_lifespan() -> None:
+    async def event() -> None:
+        with around("q", ()):
+            assert not hasattr(connection, "customer")
+            connection.customer = "ada"
+
+    async def run() -> None:
+        assert connection.vendor
+        for _ in range(2):
+            await asyncio.create_task(event())
+
+    run_as_executor(run())
+
+
+def passing(execute: Any, *arguments: Any) -> Any:
+    return execute(*arguments)
+
+
+def test_what_was_there_before_an_event_stays(max_age: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections["default"], "customer", "ada", raising=False)
+    with connection.execute_wrapper(passing):
+        with around("q", ()):
+            Guest.objects.count()
+            connection.customer = "bob"
+            connection.execute_wrappers.clear()
+        assert (connection.customer, connection.execute_wrappers[-1]) == ("ada", passing)
+
+
+def test_what_a_receiver_adds_stays_with_its_connection(max_age: float | None) -> None:
+    connects = []
+
+    def receiver(connection: Any, **_: Any) -> None:
+        connects.append(connection.connection)
+        connection.connected = len(connects)
+        if passing not in connection.execute_wrappers:
+            connection.execute_wrappers.append(passing)
+
+    connection_created.connect(receiver)
+    try:
+        for _ in range(3):
+            with around("q", ()):
+                list(Guest.objects.iterator())
+                assert (connection.connected, connection.execute_wrappers.count(passing)) == (len(connects), 1)
+    finally:
+        connection_created.disconnect(receiver)
+        del connection.connected
+        connection.execute_wrappers.remove(passing)
+    assert len(connects) == (3 if max_age == 0 else 1)
+
+
+@pytest.mark.databases("sqlite", "postgres", "mariadb")
+def test_a_transaction_that_django_does_not_know_is_rolled_back(max_age: float | None) -> None:
+    if connection.vendor == "mysql" and connection.Database.__name__ != "pymysql":
+        pytest.skip("mysqlclient does not tell whether a transaction is open")
+    with around("q", ()):
+        connection.cursor().execute("BEGIN")
+        connection.cursor().execute("INSERT INTO guests_guest (email, greeted) VALUES ('a@x', false)")
+    with around("q", ()):
+        assert Guest.objects.count() == 0
+
+
+def test_without_autocommit_an_event_commits_nothing_of_another(
+    max_age: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
+    with around("q", ()):
+        Guest.objects.create(email="a@x")
+        first = connection.connection
+    with around("q", ()):
+        connection.commit()
+        assert Guest.objects.count() == 0
+        assert (connection.connection is first) == (max_age != 0)
+
+
+@pytest.mark.databases("postgres")
+def test_a_connection_that_the_server_ended_between_events_is_replaced(max_age: float | None) -> None:
+    with around("q", ()):
+        Guest.objects.count()
+        pid = connection.connection.info.backend_pid
+    with closing(connection.copy()) as other:
+        other.cursor().execute("SELECT pg_terminate_backend(%s, 30000)", [pid])
+    with around("q", ()):
+        assert Guest.objects.count() == 0
+
+
+def test_wherever_a_time_limit_interrupts_the_cleaning() -> None:
+    left = strike = 0
+
+    def trace(frame: FrameType, kind: str, argument: object) -> Any:
+        nonlocal left
+        left -= kind == "line"
+        if kind == "line" and left == 0:
+            raise TimeLimitReached
+        return trace if frame.f_code.co_filename.endswith(("django/connections.py", "/wrapper_state.py")) else None
+
+    while left <= 0:
+        left = strike = strike + 1
+        before = sys.gettrace()
+        try:
+            with suppress(TimeLimitReached), around("q", ()):
+                connection.customer = "ada"
+                sys.settrace(trace)
+        finally:
+            sys.settrace(before)
+        with around("q", ()):
+            assert not hasattr(connection, "customer"), strike
+    assert strike > 20

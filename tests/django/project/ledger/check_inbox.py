@@ -46,6 +46,7 @@ PASSED = (
     "/django/inbox.py",
     "/inbox/inbox.py",
     "/django/connections.py",
+    "/django/wrapper_state.py",
     "/extensions/once.py",
     "/executor/consume.py",
     "/executor/runner.py",

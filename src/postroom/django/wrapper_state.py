@@ -1,0 +1,84 @@
+"""Undoes what an event has changed on a ``DatabaseWrapper`` of Django, which lives as long as its thread.
+
+The wrapper is restored instead of replaced, so that it keeps what the application has put there at its start, what it
+has learned about the server, and the connection that CONN_MAX_AGE asks for."""
+
+import functools
+from collections.abc import Callable
+from itertools import filterfalse
+from operator import is_
+from typing import Any, Final
+
+from django.db.backends.dummy.base import DatabaseWrapper
+from django.utils.functional import cached_property
+
+_OF_THE_CONNECTION: Final = frozenset(
+    vars(DatabaseWrapper({})).keys() - {"settings_dict", "force_debug_cursor"}
+    | {"_named_cursor_idx", "search_path_set_schemas"}  # of the PostgreSQL backend, and of django-tenants
+    | {"connect"}  # replaced during an event
+)
+"""The attributes in which a wrapper tracks its connection. They are not restored."""
+
+_MISSING: Final = object()
+
+
+class WrapperState:
+    """The attributes and ``execute_wrappers`` that ``database`` had before an event. What connecting adds to them, as
+    a receiver of ``connection_created`` may, is no change by the event."""
+
+    def __init__(self, database: Any) -> None:
+        self.database = database
+        self._its = its = vars(database)
+        self._own_connect = its.get("connect")  # Django's test cases replace it to forbid a database
+        self._size = len(its) + ("connect" not in its)
+        self._saved = {name: its[name] for name in filterfalse(_OF_THE_CONNECTION.__contains__, its)}
+        self._wrappers = database.execute_wrappers.copy()
+        # This comes last, because a time limit may interrupt the constructor.
+        database.connect = functools.partial(self._connect, database.connect)
+
+    def restore(self, close: Callable[[], None]) -> None:
+        """Restores the wrapper. If one of its attributes has changed, this calls ``close``, because the attribute may
+        describe the connection's session. The tenant of django-tenants is selected again without that."""
+        database, saved = self.database, self._saved
+        database.execute_wrappers[:] = self._wrappers
+        changed = self._changes()
+        if "include_public_schema" in saved and changed.keys() & {"tenant", "include_public_schema"}:
+            database.set_tenant(saved["tenant"], saved["include_public_schema"])  # it also clears the content types
+            changed = self._changes()
+        if changed:
+            close()
+            for name in changed:
+                _put(self._its, name, saved.get(name, _MISSING))
+            close()  # a backend that remembers what it has set in the session forgets it here
+        _put(self._its, "connect", self._own_connect or _MISSING)
+
+    def _connect(self, connect: Callable[[], None]) -> None:
+        database = self.database
+        changes, wrappers = self._changes(), database.execute_wrappers.copy()
+        connect()
+        for name, value in self._changes().items():
+            if name not in changes or changes[name] is not value:
+                _put(self._saved, name, value)
+        if database.execute_wrappers != wrappers:
+            self._wrappers = [
+                each for each in database.execute_wrappers if each in self._wrappers or each not in wrappers
+            ]
+
+    def _changes(self) -> dict[str, object]:
+        """Returns the attributes that were set, replaced or deleted, except for cached properties."""
+        its, saved = self._its, self._saved
+        if len(its) == self._size and all(map(is_, map(its.get, saved), saved.values())):
+            return {}  # the usual case, which this finds faster
+        return {
+            name: its.get(name, _MISSING)
+            for name in its.keys() - _OF_THE_CONNECTION | saved.keys()
+            if its.get(name, _MISSING) is not saved.get(name, _MISSING)
+            and not isinstance(getattr(type(self.database), name, None), (cached_property, functools.cached_property))
+        }
+
+
+def _put(attributes: dict[str, Any], name: str, value: object) -> None:
+    if value is _MISSING:
+        attributes.pop(name, None)
+    else:
+        attributes[name] = value
