@@ -188,6 +188,27 @@ def test_what_an_earlier_broker_has_not_got_goes_first(shop: Shop) -> None:
     assert (len(shop.invited()), shop.in_outbox()) == (6, 0)
 
 
+def test_order_is_kept_if_the_first_publish_has_a_role_with_few_privileges(
+    shop: Shop, database: Database, postgres_server: Postgres
+) -> None:
+    name = str(database.django["NAME"])
+    shop.runs("with transaction.atomic():\n    invite('0@x')", **AWAY)
+    postgres_server.execute(f'CREATE ROLE "{name}"; GRANT INSERT ON postroom_outbox TO "{name}"', name)
+    shop.runs(
+        f"""
+with transaction.atomic():
+    connection.cursor().execute('SET LOCAL ROLE "{name}"')
+    queue_json_publish("visits", "visitor")
+for number, role in enumerate(["NONE", '"{name}"'] * 3, 1):
+    with transaction.atomic():
+        connection.cursor().execute(f"SET LOCAL ROLE {{role}}")
+        invite(f"{{number}}@x")
+"""
+    )
+    assert shop.invited() == [f"{number}@x" for number in range(7)]
+    postgres_server.execute(f'DROP OWNED BY "{name}"; DROP ROLE "{name}"', name)
+
+
 @pytest.mark.parametrize("flags", [(), ("--in-process",)], ids=["executors", "in process"])
 def test_consumers_publish_what_waits_in_the_outbox(shop: Shop, flags: tuple[str, ...]) -> None:
     """Nobody publishes again, and no relay runs."""

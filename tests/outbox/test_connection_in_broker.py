@@ -4,8 +4,10 @@ import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from typing import Any
 
+import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
@@ -13,9 +15,11 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
+from postroom import Queue, aqueue_json_publish, cancel_event, configure, queue_json_publish, queue_json_publish_many
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, OutboxError
+from postroom.outbox import tables
+from postroom.outbox.dialect import OUTBOX
 from postroom.runtime import runtime
 from testbed.database import Database
 from testbed.postgres import Postgres
@@ -160,3 +164,125 @@ def test_a_role_that_may_not_write_the_queues(
             owner.commit()
     assert waiting(broker) == [2]
     postgres_server.execute(f'DROP ROLE "{name}"')
+
+
+class Roles:
+    """A login that can assume two roles. ``strong`` may write the queues and the outbox, ``weak`` only the outbox."""
+
+    def __init__(self, server: Postgres, name: str) -> None:
+        self.login, self.strong, self.weak = name, f"{name}_strong", f"{name}_weak"
+        self.url = server.address(name, name)
+        self.run = partial(server.execute, database=name)
+        self.in_outbox = partial(server.value, "SELECT count(*) FROM postroom_outbox", name)
+        server.create_role(name)
+        for statement in tables.statements("postgresql", [OUTBOX]):
+            self.run(f"SET search_path = public; {statement}")
+        self.run(
+            f'CREATE ROLE "{self.strong}"; CREATE ROLE "{self.weak}";'
+            f'GRANT "{self.strong}", "{self.weak}" TO "{name}";'
+            f'GRANT USAGE ON SCHEMA postroom TO "{self.strong}";'
+            f'GRANT ALL ON ALL TABLES IN SCHEMA postroom, public TO "{self.strong}"'
+        )
+
+    def grant_outbox(self) -> None:
+        self.run(f'GRANT INSERT ON postroom_outbox TO "{self.weak}"')
+
+
+@pytest.fixture
+def roles(database: Database, broker: Broker, postgres_server: Postgres) -> Iterator[Roles]:
+    broker.declare("jobs")
+    its = Roles(postgres_server, str(database.django["NAME"]))
+    yield its
+    names = f'"{its.login}", "{its.strong}", "{its.weak}"'
+    its.run(f"DROP OWNED BY {names}; DROP ROLE {names}")
+
+
+def publish_as(url: str, role: str, queue: Queue[Any], payload: Any, driver: str = "psycopg") -> None:
+    assume = f'SET LOCAL ROLE "{role}"'
+
+    async def with_asyncpg() -> None:
+        connection = await asyncpg.connect(url)
+        async with connection.transaction():
+            await connection.execute(assume)
+            await aqueue_json_publish(queue, payload, connection=connection)
+        await connection.close()
+
+    if driver == "asyncpg":
+        asyncio.run(with_asyncpg())
+    elif driver == "sqlalchemy":
+        engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sqlalchemy.NullPool)
+        with Session(engine) as session, session.begin():
+            session.execute(sqlalchemy.text(assume))
+            queue_json_publish(queue, payload, connection=session)
+    else:
+        with psycopg.connect(url) as connection:
+            connection.execute(assume)
+            queue_json_publish(queue, payload, connection=connection)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "sqlalchemy"])
+@pytest.mark.parametrize("first", ["strong", "weak"])
+def test_the_current_role_decides(roles: Roles, broker: Broker, jobs: Queue[Any], driver: str, first: str) -> None:
+    roles.grant_outbox()
+    others = Queue("others")
+    publishes = [(roles.strong, jobs), (roles.weak, others)] * 2
+    for number, (role, queue) in enumerate(publishes if first == "strong" else reversed(publishes)):
+        publish_as(roles.url, role, queue, number // 2, driver)
+    assert (waiting(broker), roles.in_outbox()) == ([0, 1], 2)
+
+
+def test_no_role_overtakes_the_events_of_another(roles: Roles, broker: Broker, jobs: Queue[Any]) -> None:
+    roles.grant_outbox()
+    for number, role in enumerate([roles.strong, roles.weak, roles.strong]):
+        publish_as(roles.url, role, jobs, number)
+    assert (waiting(broker), roles.in_outbox()) == ([0], 2)
+    roles.run("DELETE FROM postroom_outbox")
+    publish_as(roles.url, roles.strong, jobs, 3)
+    assert waiting(broker) == [0, 3]
+
+
+def test_a_cancellation_follows_the_current_role(roles: Roles, broker: Broker, jobs: Queue[Any]) -> None:
+    roles.grant_outbox()
+    with psycopg.connect(roles.url) as connection:
+        event = queue_json_publish(jobs, 1, connection=connection)
+        connection.commit()
+        connection.execute(f'SET ROLE "{roles.weak}"')
+        cancel_event(jobs, event, connection=connection)
+    publish_as(roles.url, roles.strong, Queue("others"), 2)
+    assert (waiting(broker), roles.in_outbox()) == ([1], 1)
+
+
+def test_a_publish_is_one_statement_if_no_role_needs_the_outbox(roles: Roles, jobs: Queue[Any]) -> None:
+    statements = []
+
+    class Counting(psycopg.Cursor[Any]):
+        def execute(self, query: Any, *arguments: Any, **keywords: Any) -> Any:
+            statements.append(query.split()[0])
+            return super().execute(query, *arguments, **keywords)
+
+    roles.run(f'GRANT pg_monitor TO "{roles.login}"')
+    with psycopg.connect(roles.url, cursor_factory=Counting) as connection:
+        queue_json_publish(jobs, 1, connection=connection)
+        statements.clear()
+        queue_json_publish(jobs, 2, connection=connection)
+    assert statements == ["INSERT"]
+
+
+def test_privileges_are_checked_again_after_a_refusal(roles: Roles, jobs: Queue[Any]) -> None:
+    publish_as(roles.url, roles.strong, jobs, 1)
+    roles.grant_outbox()
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        publish_as(roles.url, roles.weak, jobs, 2)
+    publish_as(roles.url, roles.weak, jobs, 2)
+    assert roles.in_outbox() == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_a_superuser_assumes_a_role_that_is_new(
+    roles: Roles, jobs: Queue[Any], postgres_server: Postgres, driver: str
+) -> None:
+    url = postgres_server.address(roles.login)
+    publish_as(url, "none", jobs, 1, driver)
+    roles.grant_outbox()
+    publish_as(url, roles.weak, jobs, 2, driver)
+    assert roles.in_outbox() == 1

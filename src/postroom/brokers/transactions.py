@@ -13,13 +13,16 @@ Execute = Callable[[str, Sequence[Any]], int]
 
 class ConnectionTarget(Struct, frozen=True):
     """The server and database of an application's connection. If the driver does not expose them, only ``pool`` is
-    set, to a value that is equal for connections to the same database."""
+    set, to a value that is equal for connections to the same database.
+
+    ``user`` is the login. ``is_superuser`` follows SET ROLE, and is all that the server tells a driver about it."""
 
     host: str = ""
     port: int = 0
     database: str = ""
     user: str = ""
     pool: Hashable = None
+    is_superuser: bool = False
 
 
 class Transactions(Protocol):
@@ -31,8 +34,8 @@ class Transactions(Protocol):
         """Inserts the messages with ``execute``, as part of the open transaction.
 
         Returns a non-blocking function that wakes the consumers; call it after the commit if possible. Returns None
-        if the messages belong in the outbox, because this is another database or the role may not write the broker's
-        tables."""
+        if the messages belong in the outbox, because this is another database, the current role may not write the
+        broker's tables, or events of such a role wait there."""
 
     def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
         """Cancels the event as part of the open transaction. Returns False if this connection cannot write to the

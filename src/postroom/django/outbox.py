@@ -188,7 +188,8 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
             place = ConnectionTarget()
             if connection.vendor == "postgresql":
                 place = place_of(connection.connection)
-                _publish_leftovers(alias, place)
+                if (alias, place) not in _without_leftovers and _publish_leftovers(alias, place):
+                    _without_leftovers.add((alias, place))
             yield Transaction(place, dialect, execute, partial(database_broker.transactions_for, alias, place))
     except DatabaseError as error:
         if not _may_have_outbox(alias):
@@ -204,19 +205,26 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
         raise
 
 
-@cache  # once for each database
-def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
+_without_leftovers: set[tuple[str, ConnectionTarget]] = set()
+
+
+def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
     """Publishes events that an earlier broker or version has left in the outbox of the broker's database. They go
-    first, because new events bypass the outbox. If that takes too long, it continues in the background."""
+    first, because new events bypass the outbox. If that takes too long, it continues in the background.
+    Returns False if the next publish must try again, because this one has assumed a role that cannot read them."""
     its = current().transactions()
     if its is None or not its.is_at(place):
-        return
+        return True
     connection = connections[alias]
     with connection.cursor() as wrapper, connection.wrap_database_errors:
         cursor = wrapper.cursor  # the driver's, so that assertNumQueries does not count these
-        cursor.execute("SELECT has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT')")
-        if not cursor.fetchone()[0]:
-            return
+        cursor.execute(
+            "SELECT has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT'), "
+            "current_user, session_user"
+        )
+        may_read, role, login = cursor.fetchone()
+        if not may_read:  # None if there is no outbox
+            return may_read is None or role == (connection.settings_dict["OPTIONS"].get("assume_role") or login)
         cursor.execute("SELECT DISTINCT queue FROM postroom_outbox")
         queues = [queue for (queue,) in cursor.fetchall()]
     until = time.monotonic() + publish_timeout()
@@ -224,6 +232,7 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> None:
         background_relay.of_process.put(alias, queue)
     for queue in queues:
         background_relay.of_process.settle(queue, until - time.monotonic())
+    return True
 
 
 def _in_outbox(alias: str, queue: str) -> None:

@@ -80,11 +80,13 @@ def place_of(connection: Any) -> ConnectionTarget:
     address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
     if address and login is not None:  # asyncpg has no public attributes for them
         host, port = address if isinstance(address, tuple) else (address, 0)
-        return ConnectionTarget(host, port, login.database, login.user)
+        superuser = getattr(connection.get_settings(), "is_superuser", None)
+        return ConnectionTarget(host, port, login.database, login.user, is_superuser=superuser == "on")
     info: Any = getattr(connection, "info", None)
     if not hasattr(info, "dbname"):
         return ConnectionTarget()
-    return ConnectionTarget(info.host, info.port, info.dbname, info.user)
+    superuser = info.parameter_status("is_superuser")
+    return ConnectionTarget(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:

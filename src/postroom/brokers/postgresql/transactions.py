@@ -2,7 +2,12 @@
 
 That connection may lead to another database: a test database, a copy or a replica. So each INSERT compares its
 server's start time and database name with those of the broker's own connection. If they differ, it inserts nothing,
-and the events belong in that database's outbox."""
+and the events belong in that database's outbox.
+
+The events of a role that may not write the broker's tables belong there too. The INSERT cannot test that, because
+PostgreSQL checks privileges before it runs a statement, and the error would end the application's transaction.
+Drivers are not told of SET ROLE either. So the first publish checks all roles that the login can assume. Only if one
+of them needs the outbox does each publish ask for the privileges of the current role."""
 
 import math
 import time
@@ -42,14 +47,37 @@ _WHERE: Final = f"SELECT {_STARTED}, current_database()"
 _IS_HERE: Final = f"{_STARTED} = coalesce(CAST(%s AS text), {_STARTED}) AND current_database() = %s"
 _SAME: Final = f"SELECT 1 WHERE {_IS_HERE}"
 
-# A statement that fails would end the user's transaction.
-_MAY_INSERT: Final = f"""
-SELECT 1 WHERE 3 = (
+
+def _may_insert(role: str) -> str:
+    """Returns the condition that a role may publish. Its parameter is the broker's schema."""
+    return f"""3 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname IN ('events', 'delayed', 'entries')
-      AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(its.oid, 'INSERT'))
-AND {_IS_HERE}
+      AND has_schema_privilege({role}, relnamespace, 'USAGE') AND has_table_privilege({role}, its.oid, 'INSERT'))
 """  # noqa: S608
+
+
+# The parameter is the login, which differs from ``session_user`` after SET SESSION AUTHORIZATION.
+_ROLES: Final = """
+SELECT FROM pg_roles login JOIN pg_roles assumed ON pg_has_role(login.oid, assumed.oid, 'MEMBER')
+WHERE login.rolname IN (session_user, CAST(%s AS name))
+"""
+# Default privileges count, because the outbox may be created when it is first needed.
+_MAY_USE_OUTBOX: Final = """(
+    EXISTS (
+        SELECT FROM pg_class WHERE relname = 'postroom_outbox'
+        AND has_any_column_privilege(assumed.oid, pg_class.oid, 'INSERT'))
+    OR EXISTS (
+        SELECT FROM pg_default_acl, aclexplode(defaclacl) WHERE privilege_type = 'INSERT'
+        AND (grantee = 0 OR pg_has_role(assumed.oid, grantee, 'USAGE'))))
+"""
+
+_MAY_INSERT: Final = f"SELECT 1 WHERE {_may_insert('current_user')}"
+# A role that may write neither the broker's tables nor the outbox does not count, because it fails in any case.
+_EVERY_ROLE_MAY_INSERT: Final = f"""
+{_MAY_INSERT} AND NOT EXISTS ({_ROLES} AND {_MAY_USE_OUTBOX} AND NOT {_may_insert("assumed.oid")}) AND {_IS_HERE}
+"""
+_SOME_ROLE_MAY_INSERT: Final = f"SELECT 1 WHERE EXISTS ({_ROLES} AND {_may_insert('assumed.oid')}) AND {_IS_HERE}"
 _MAY_CANCEL: Final = f"""
 SELECT 1 WHERE 3 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
@@ -58,6 +86,8 @@ SELECT 1 WHERE 3 = (
 AND {_IS_HERE}
 """  # noqa: S608
 _HAS_OUTBOX: Final = "SELECT 1 WHERE has_table_privilege(CAST(to_regclass('postroom_outbox') AS oid), 'SELECT')"
+_MAY_WRITE_OUTBOX: Final = f"{_HAS_OUTBOX} AND has_table_privilege(to_regclass('postroom_outbox'), 'INSERT')"
+_IN_OUTBOX: Final = "SELECT 1 FROM postroom_outbox WHERE queue = %s LIMIT 1"
 
 _TABLES: Final = {
     "events": "published, lane, id, headers, body",
@@ -69,10 +99,12 @@ _ROW: Final = "(CAST(%s AS float8), %s, %s, CAST(%s AS text), CAST(%s AS bytea))
 
 class _Checked(Struct, frozen=True):
     """The cached result of checking a connection, valid until ``again``. ``here`` is the broker's start time (None
-    matches any) and database name, or None if the connection leads to another database."""
+    matches any) and database name, or None if the connection leads to another database or none of its roles may
+    publish. ``depends_on_role`` is true if some of its roles may publish, and others need the outbox."""
 
     here: tuple[str | None, str] | None
     again: float = math.inf
+    depends_on_role: bool = False
 
 
 class Transactions:
@@ -84,6 +116,7 @@ class Transactions:
         self._publisher = publisher
         self._address = conninfo_to_dict(server.conninfo)
         self._targets: dict[ConnectionTarget, _Checked] = {}
+        self._diverted: set[str] = set()  # the queues for which a role has needed the outbox
 
     def insert(
         self, place: ConnectionTarget, execute: Execute, queue: str, messages: Sequence[Message], delay: float
@@ -93,13 +126,14 @@ class Transactions:
         its_lanes = [queue if table == "entries" else lane_of(queue, message.headers) for message in messages]
         for lane, message in zip(its_lanes, messages, strict=True):
             values += (message.published, lane, message.id, encoded(message.headers), message.body)
-        if not self._if_here(place, execute, within(_insert(table, len(messages)), self._server.schema), values):
+        statement = within(_insert(table, len(messages)), self._server.schema)
+        if not self._if_here(place, execute, queue, statement, values):
             return None
         self._publisher.declare(queue)
         return partial(self._publisher.notify, its_lanes, time.monotonic() + delay if delay else None)
 
     def cancel(self, place: ConnectionTarget, execute: Execute, queue: str, event_id: str, running: bool) -> bool:
-        if not self._if_here(place, execute, _MAY_CANCEL, [self._server.schema]):
+        if not self._if_here(place, execute, queue, _MAY_CANCEL, [self._server.schema]):
             return False
         how = Cancelling.ANY if running else Cancelling.UNSTARTED
         wanted = " ".join(lanes(queue)), event_id
@@ -107,7 +141,7 @@ class Transactions:
         return True
 
     def reaches(self, place: ConnectionTarget, execute: Execute) -> bool:
-        return self._if_here(place, execute, _SAME, [])
+        return self._if_here(place, execute, None, _SAME, [])
 
     def is_at(self, place: ConnectionTarget) -> bool:
         hosts = str(self._address.get("host") or "").split(",")
@@ -115,18 +149,38 @@ class Transactions:
         on_its_host = place.host in hosts or (hosts == [""] and place.host.startswith("/"))
         return on_its_host and str(place.port) in ports and place.database == self._address.get("dbname")
 
-    def _if_here(self, place: ConnectionTarget, execute: Execute, statement: str, values: Sequence[Any]) -> bool:
-        """Runs a statement that ends with ``_IS_HERE``, if the connection leads to the broker. Returns whether it has
-        found or written a row."""
-        target = self._targets.get(place)
-        if target is not None and time.monotonic() < target.again:
-            if target.here is None:
+    def _if_here(
+        self, place: ConnectionTarget, execute: Execute, queue: str | None, statement: str, values: Sequence[Any]
+    ) -> bool:
+        """Runs a statement that ends with ``_IS_HERE``, unless this queue's events belong in the outbox. Returns
+        whether it has found or written a row."""
+        try:
+            target = self._targets.get(place)
+            if target is not None and time.monotonic() < target.again:
+                if target.here is None or self._needs_outbox(target, execute, queue):
+                    return False
+                if _any_row(execute, statement, [*values, *target.here]):
+                    return True
+            # This is the first use, or the server was started again.
+            target = self._targets[place] = self._check(place, execute)
+            if target.here is None or self._needs_outbox(target, execute, queue):
                 return False
-            if _any_row(execute, statement, [*values, *target.here]):
-                return True
-        # This is the first use, or the server was started again.
-        target = self._targets[place] = self._check(place, execute)
-        return target.here is not None and _any_row(execute, statement, [*values, *target.here])
+            return _any_row(execute, statement, [*values, *target.here])
+        except Exception:
+            self._targets.pop(place, None)  # privileges may have been granted or revoked since the check
+            raise
+
+    def _needs_outbox(self, target: _Checked, execute: Execute, queue: str | None) -> bool:
+        """Returns whether the current role may not publish, or would overtake the events of one that may not."""
+        if target.depends_on_role and not _any_row(execute, _MAY_INSERT, [self._server.schema]):
+            if queue is not None:
+                self._diverted.add(queue)
+            return True
+        return (
+            queue in self._diverted
+            and _any_row(execute, _MAY_WRITE_OUTBOX, [])
+            and _any_row(execute, _IN_OUTBOX, [queue])
+        )
 
     def _check(self, place: ConnectionTarget, execute: Execute) -> _Checked:
         """Checks whether a connection leads to the broker. Raises BrokerError if that cannot be determined and there
@@ -137,14 +191,25 @@ class Transactions:
         except BrokerError:
             # The server may only refuse new connections, while the user's still works.
             again, by_name = time.monotonic() + UNANSWERED_RECHECK_INTERVAL, (None, place.database)
-            if self.is_at(place) and _any_row(execute, _MAY_INSERT, [self._server.schema, *by_name]):
-                return _Checked(by_name, again)
+            if self.is_at(place) and (checked := self._check_roles(place, execute, by_name, again)) is not None:
+                return checked
             if not outbox:
                 raise
             return _Checked(None, again)
-        if _any_row(execute, _MAY_INSERT, [self._server.schema, *here]):
-            return _Checked(here)
-        return _Checked(None, time.monotonic() + RECHECK_INTERVAL)
+        return self._check_roles(place, execute, here, math.inf) or _Checked(
+            None, time.monotonic() + RECHECK_INTERVAL
+        )
+
+    def _check_roles(
+        self, place: ConnectionTarget, execute: Execute, here: tuple[str | None, str], again: float
+    ) -> _Checked | None:
+        """Returns None if the connection does not lead to ``here``, or none of its roles may publish."""
+        schema = self._server.schema
+        if _any_row(execute, _EVERY_ROLE_MAY_INSERT, [schema, place.user, schema, *here]):
+            return _Checked(here, again)
+        if _any_row(execute, _SOME_ROLE_MAY_INSERT, [place.user, schema, *here]):
+            return _Checked(here, again, depends_on_role=True)
+        return None
 
 
 def _any_row(execute: Execute, statement: str, values: Sequence[Any]) -> bool:
