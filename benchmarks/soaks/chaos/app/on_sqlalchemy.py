@@ -10,7 +10,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-from sqlalchemy import URL, Engine, String, create_engine, event
+from sqlalchemy import URL, Engine, String, create_engine, event, text
 from sqlalchemy.exc import SQLAlchemyError as Error
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
@@ -93,6 +93,14 @@ def atomic() -> Iterator[None]:
             yield
     finally:
         _open.session = None
+
+
+@contextlib.contextmanager
+def reading() -> Iterator[None]:
+    """Opens a session that reads with a statement which does not begin with SELECT, and never commits."""
+    with Session() as session:
+        session.execute(text("WITH own AS (SELECT event FROM app_committed) SELECT count(*) FROM own")).all()
+        yield
 
 
 @contextlib.asynccontextmanager

@@ -134,6 +134,8 @@ def send_some(send: Send, count: int, transactions: float) -> list[str]:
     """Returns the ids that were committed. ``transactions`` is the probability that they are sent in one."""
     if chance.random() < transactions:
         return publish_in_transaction(send, count)
+    if transactions and PLAN.framework != "django" and chance.random() < 0.3:
+        return [publish_beside_a_read(send) for _ in range(count)]
     return [publish_at_once(send) for _ in range(count)]
 
 
@@ -157,6 +159,13 @@ def record_bulk(queue: str, messages: Sequence[Any]) -> Iterator[None]:
 
 def publish_at_once(send: Send) -> str:
     with answering([event := next(ids)]):
+        send(event)
+    return event
+
+
+def publish_beside_a_read(send: Send) -> str:
+    """The session holds the event, and must publish it although it never commits."""
+    with answering([event := next(ids)], transaction=True), database.reading():
         send(event)
     return event
 
@@ -247,9 +256,10 @@ def publish(workload: Workload, event: str) -> None:
 async def publish_async(workload: Workload, event: str, transaction: bool) -> None:
     job, options = draw_event(workload, event, transaction)
     if workload.is_job:
-        await JOBS[workload.queue].with_options(**options).aenqueue(job, job.key, job.order, customer=job.customer)
+        call = JOBS[workload.queue].with_options(**options).aenqueue(job, job.key, job.order, customer=job.customer)
     else:
-        await aqueue_json_publish(QUEUES[workload.queue], job, **options)
+        call = aqueue_json_publish(QUEUES[workload.queue], job, **options)
+    await (asyncio.gather(call) if chance.random() < 0.5 else call)  # in another task, it must still join
 
 
 def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, dict[str, Any]]:
