@@ -1,0 +1,222 @@
+"""Draws a sequence of events, lets ``drawn_workers`` run it, and judges what they have seen and left."""
+
+import itertools
+import json
+import os
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from postroom import Queue, queue_json_publish
+from postroom.runtime import runtime
+from testbed.waiting import PATIENCE
+from tests import forked
+from tests.project import eventually
+from tests.sqlalchemy import drawn_workers
+from tests.sqlalchemy.drawn_database import READS, WRITES, Observer
+from tests.sqlalchemy.drawn_model import Fate, Model, ModelSession, Stored
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@dataclass(frozen=True)
+class Event:
+    queue: str
+    session: str
+    thread: str
+    steps: tuple[tuple[str, str], ...]
+
+    def __str__(self) -> str:
+        steps = ", ".join(f"{what} by {way}" if way else what for what, way in self.steps)
+        return f"{self.queue} job with the {self.session} session on {self.thread}: {steps}"
+
+    @property
+    def once(self) -> bool:
+        return self.queue.endswith("once")
+
+    @property
+    def fails(self) -> bool:
+        return any(what == "fail" for what, _ in self.steps)
+
+
+def draw_events(seed: int, application: str) -> list[Event]:
+    """Most events of a sequence have the same kind, so that they meet the same threads and sessions."""
+    random = Random(seed)
+    usual = _draw_kind(random, application)
+    kinds = [usual if random.random() < 0.75 else _draw_kind(random, application) for _ in range(4)]
+    return [replace(kind, steps=_draw_steps(random, kind)) for kind in kinds]
+
+
+def _draw_kind(random: Random, application: str) -> Event:
+    queue = random.choice(drawn_workers.QUEUES)
+    session = random.choice(["scoped", "scoped", "long-lived"]) if application == "plain" else "Flask"
+    if queue.startswith("blocking"):
+        return Event(queue, session, "its own thread", ())
+    if application == "plain" and random.random() < (0.8 if queue.endswith("once") else 0.25):
+        return Event(queue, "async scoped", "its own thread", ())
+    # Flask's session needs the app context, and ``run_in_executor`` passes no context on.
+    threads = ["to_thread", "sync_to_async"] + ["run_in_executor"] * (session != "Flask")
+    if application == "Flask":
+        queue = "async"  # once=True needs an async engine
+    return Event(queue, session, random.choice(threads), ())
+
+
+def _draw_steps(random: Random, kind: Event) -> tuple[tuple[str, str], ...]:
+    weights = {"write": 4, "enqueue": 4, "read": 1, "set info": 1, "commit": 2, "rollback": 1}
+    if kind.once and kind.thread != "its own thread":  # the blocking engine is outside the transaction
+        weights = {"read": 1, "set info": 1}
+    elif kind.once:
+        weights |= {"another session reads": 4, "close the others": 1.5, "another session writes and rolls back": 1}
+    ways = {"write": [way for way in WRITES if way != "the driver's cursor" or not kind.once], "read": list(READS)}
+    ways |= {"another session reads": list(READS), "another session writes and rolls back": ["a function in SELECT"]}
+    drawn = random.choices(list(weights), list(weights.values()), k=random.randint(1, 5))
+    steps = [("look", ""), *((what, random.choice(ways.get(what, [""]))) for what in drawn)]
+    if kind.session != "long-lived" and kind.thread == "its own thread" and random.random() < 0.3:
+        steps.insert(0, ("enqueue", ""))
+    if random.random() < 0.4:
+        steps.append(("fail", random.choice(["an exception", "a flush"] if "write" in weights else ["an exception"])))
+    elif kind.session == "long-lived" or random.random() < 0.5:
+        steps.append(("commit", ""))
+    return tuple(steps)
+
+
+class Workers:
+    """Runs one event at a time."""
+
+    def __init__(self, observer: Observer) -> None:
+        self.observer = observer
+        self.numbers = itertools.count()
+        self.records: Path = observer.shop.folder / "records"
+        self.records.write_text("")
+
+    def run(self, queue: str, payload: dict[str, Any]) -> str:
+        """Returns why the event has failed, or an empty string."""
+        raise NotImplementedError
+
+    def stored(self) -> Stored:
+        return self.observer.stored()
+
+    def play(self, events: list[Event]) -> tuple[list[str], list[str]]:
+        """Returns the rules that these events break, and their history."""
+        self.observer.reset()
+        model, history, prefix = Model(), [], f"d{next(self.numbers)}:"
+        named = [
+            [(what, way, f"{prefix}{number}.{index}") for index, (what, way) in enumerate(event.steps, 1)]
+            for number, event in enumerate(events, 1)
+        ]
+        for what, way, name in itertools.chain(*named):
+            if what == "write":
+                self.observer.prepare(way, name)
+        warned: set[str] = set()
+        for event, steps in zip(events, named, strict=True):
+            history.append(f"\n    {event}")
+            self.records.write_text("")
+            failure = self.run(event.queue, {**asdict(event), "steps": steps, "name": steps[0][2]})
+            records = [json.loads(line) for line in self.records.read_text().splitlines()]
+            warnings = " ".join(record["warning"] for record in records if "warning" in record)
+            warned |= {record["job"] for record in records if "job" in record and record["id"] in warnings}
+            model.problems += _leaks(event, records, model.writes)
+            if event.fails != bool(failure) or {"done": True} not in records:
+                model.problems.append(f"the event {'fails: ' + failure if failure else 'does not fail'}")
+            _follow(model, event, steps)
+            model.expect_at_end(self.stored(), warned)
+            if model.problems:
+                break
+        return [each.replace(prefix, "#") for each in model.problems], history
+
+
+def _leaks(event: Event, records: list[dict[str, Any]], committed: set[str]) -> Iterator[str]:
+    for seen in (record["seen"] for record in records if "seen" in record):
+        if event.session != "long-lived" and seen["earlier"]:
+            yield f"R5: an event gets the scoped session of an earlier one ({seen['earlier']})"
+        if event.session != "long-lived" and seen["info"]:
+            yield f"R5: an event sees the info of an earlier one ({seen['info']})"
+        if uncommitted := set(seen["writes"]) - committed:
+            yield f"R5: an event sees an uncommitted write of an earlier one ({min(uncommitted)})"
+
+
+def _follow(model: Model, event: Event, steps: list[tuple[str, str, str]]) -> None:
+    """Tells the model what an event has done."""
+    session, writes_before, others = ModelSession(model), set(model.writes), False
+    of_others = []
+    for what, way, name in steps:
+        if what == "write":
+            session.write(name)
+        elif what == "enqueue":
+            session.enqueue(name)
+            of_others += [name] * others
+        elif what == "commit":
+            session.commit()
+        elif what == "rollback" or way == "a flush":
+            # A job joins the newest session, and the rules do not say whether an older one's rollback reaches it.
+            session.decide([job for job in of_others if model.fates[job] is not Fate.ROLLED_BACK], Fate.OPEN)
+            session.roll_back()
+        elif what in ("another session reads", "close the others"):
+            others = what == "another session reads"
+    if event.once and event.fails:
+        model.writes = writes_before
+        session.decide([name for what, _, name in steps if what == "enqueue"], Fate.ROLLED_BACK)
+    elif event.once:
+        session.commit()
+    elif event.session == "long-lived":
+        if session.has_committed and not session.writes:  # R3 publishes these jobs, and R5 rolls them back
+            session.decide(session.jobs, Fate.OPEN)
+        session.roll_back()
+    else:
+        session.close(event.fails)
+
+
+class Consumer(Workers):
+    """A process of ``postroom process_queue``."""
+
+    def __init__(self, observer: Observer, application: str) -> None:
+        super().__init__(observer)
+        for queue in drawn_workers.QUEUES:
+            runtime.broker().declare(Queue(queue, max_attempts=1).name)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")}
+        environment["POSTROOM_BROKER"] = observer.broker
+        environment["DRAWN"] = json.dumps([application, str(observer.url), str(self.records)])
+        app = f"{drawn_workers.__name__}:declare_from_environment"
+        self.process = forked.start(["-m", "postroom", "process_queue", "--all", "--app", app], ROOT, environment)
+
+    def run(self, queue: str, payload: dict[str, Any]) -> str:
+        def has_ended() -> bool:
+            figures = runtime.broker().figures(queue)
+            return not (figures.ready or figures.in_hand or figures.delayed)
+
+        dead, logged = runtime.broker().figures(queue).dead, len(self.process.written()[1])
+        queue_json_publish(queue, payload)
+        eventually(has_ended, self.process)
+        if runtime.broker().figures(queue).dead == dead:
+            return ""
+        return self.process.written()[1][logged:][-600:] or "it is a dead letter"
+
+    def close(self) -> None:
+        self.process.terminate()
+        try:
+            self.process.wait(PATIENCE)
+        finally:
+            self.process.kill()
+
+
+class Drain(Workers):
+    """The fixture ``postroom``."""
+
+    def __init__(self, observer: Observer, application: str, room: Any) -> None:
+        super().__init__(observer)
+        self.room = room
+        self.close = drawn_workers.declare(application, observer.url, self.records)
+
+    def run(self, queue: str, payload: dict[str, Any]) -> str:
+        queue_json_publish(queue, payload, outbox=False)
+        try:
+            self.room.drain()
+        except Exception as error:  # noqa: BLE001
+            return f"{error!r:.600}"
+        return ""
+
+    def stored(self) -> Stored:
+        return replace(super().stored(), jobs=Counter(each["name"] for each in self.room.published("drawn")))
