@@ -4,7 +4,7 @@ R1  A job that is enqueued in a session's transaction, also before the first wri
     never exists if that or the job's savepoint rolls back, unless R2 has made it durable before.
 R2  When a response starts, and before each chunk, every job so far is durable, unless its session has uncommitted
     writes. Then it later exists exactly if those do. A read is no write. If a job cannot be stored, the client gets
-    no success status, or no further chunk.
+    no success status, or no further chunk. A transaction that a stream has begun explicitly keeps its jobs.
 R3  A session that is closed without changes publishes its jobs. One that is closed with uncommitted changes, or by an
     exception before its first commit, discards them with a warning that names them. In Flask, a status from 400 on
     counts as an exception. No job is missing without a rollback, an exception or such a warning.
@@ -88,6 +88,7 @@ class ModelSession:
         self.model = model
         self.levels = [Level()]
         self.has_committed = False
+        self.is_begun_by_stream = False
 
     @property
     def jobs(self) -> list[str]:
@@ -128,7 +129,7 @@ class ModelSession:
         self._end(Fate.DISCARDED if self.writes or (failed and not self.has_committed) else Fate.PUBLISHED)
 
     def respond(self) -> None:
-        if not self.writes:
+        if not (self.writes or self.is_begun_by_stream):
             self.decide(self.jobs, Fate.PUBLISHED)
 
     def decide(self, jobs: list[str], fate: Fate) -> None:
@@ -136,4 +137,4 @@ class ModelSession:
 
     def _end(self, fate: Fate) -> None:
         self.decide(self.jobs, fate)
-        self.levels = [Level()]
+        self.levels, self.is_begun_by_stream = [Level()], False

@@ -216,7 +216,7 @@ class Play(logging.Handler):
         self.factory: Any = None
         self.scoped: Any = None
         self.status = 0
-        self.in_background = self.in_outage = False
+        self.in_stream = self.in_background = self.in_outage = False
         self.at_end = ExitStack()
         number = itertools.count(1)
         self.prefix = f"d{next(site.numbers)}:"
@@ -526,6 +526,7 @@ class Play(logging.Handler):
     # Steps
 
     def chunks(self) -> Iterator[bytes]:
+        self.in_stream = True
         for step in self.stream:
             if step[0] == "chunk":
                 self.answering()
@@ -534,6 +535,7 @@ class Play(logging.Handler):
                 self.take([step])
 
     async def async_chunks(self) -> AsyncIterator[bytes]:
+        self.in_stream = True
         for step in self.stream:
             if step[0] == "chunk":
                 self.answering()
@@ -654,6 +656,7 @@ class Play(logging.Handler):
             opened.savepoints, opened.may_hold_lock = [], False
             session.rollback()
         elif what == "savepoint":
+            opened.model.is_begun_by_stream |= self.in_stream and not session.in_transaction()
             opened.savepoints.append(session.begin_nested())
             self.history.append(what)
             opened.model.begin_savepoint()

@@ -11,6 +11,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session, SessionTransaction
 
 import postroom
+from postroom.sqlalchemy.internals import BorrowedConnection
 from postroom.sqlalchemy.version import LOWEST
 
 SOURCE = Path(postroom.__file__).parent
@@ -30,6 +31,12 @@ def test_no_other_module_uses_a_private_name() -> None:
             if is_foreign and node.attr in private and not node.attr.endswith("__"):
                 found.append((path.name, node.attr))
     assert found == []
+
+
+def test_the_private_methods_that_are_overridden_exist() -> None:
+    overridden = {name for name in vars(BorrowedConnection) if name.endswith("_impl")}
+    assert overridden
+    assert overridden <= vars(sqlalchemy.Connection).keys()
 
 
 def test_the_extra_declares_the_lowest_version() -> None:

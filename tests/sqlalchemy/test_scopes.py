@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,10 +12,11 @@ import httpx
 import pytest
 import sqlmodel
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, WebSocket
+from fastapi.responses import StreamingResponse
 from fastapi.testclient import TestClient
 from flask import Flask, abort
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import select
+from sqlalchemy import create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -23,15 +25,16 @@ from postroom import (
     Run,
     aqueue_json_publish,
     assign_queue,
+    configure,
     flow,
     queue_json_publish,
 )
-from postroom.errors import SettingsError
+from postroom.errors import PublishError, SettingsError
 from postroom.live import asend_event, send_event
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import PATIENCE
-from tests.sqlalchemy.shop import Order, Shop, on_both, on_sqlite, opened
+from tests.sqlalchemy.shop import Order, Shop, on_both, on_postgres, on_sqlite, opened
 
 
 @pytest.fixture
@@ -265,3 +268,141 @@ def test_live_events_wait_for_a_request_but_not_for_a_websocket(shop: Shop, requ
     client.post("/")
     with client.websocket_connect("/"):
         assert [each.payload for each in room.live_events()] == ["joined"]
+
+
+def async_application(shop: Shop) -> tuple[FastAPI, Any, Any]:
+    """Returns the application, its factory of sessions, and a dependency that ends with a rollback."""
+    bind(sessions := async_sessionmaker(shop.async_engine()), app=(app := FastAPI()))
+
+    async def get_db() -> AsyncIterator[AsyncSession]:
+        async with sessions() as session:
+            yield session
+            await session.rollback()
+
+    return app, sessions, Annotated[AsyncSession, Depends(get_db)]
+
+
+@on_postgres
+def test_a_response_leaves_alone_a_session_that_another_task_is_using(shop: Shop) -> None:
+    app, sessions, _ = async_application(shop)
+    published, answered, tasks = asyncio.Event(), asyncio.Event(), []
+
+    async def work() -> None:
+        async with sessions() as session:
+            await session.execute(text("SELECT 1"))
+            await aqueue_json_publish(shop.jobs, "rolled back")
+            published.set()
+            await answered.wait()
+            session.add(Order())
+            await session.rollback()
+
+    @app.post("/")
+    async def start(later: BackgroundTasks) -> None:
+        tasks.append(asyncio.create_task(work()))
+        await published.wait()
+        later.add_task(finish)
+
+    async def finish() -> None:
+        answered.set()
+        await tasks[0]
+
+    assert call_together(app, ["/"]) == [200]
+    assert shop.arrived() == []
+
+
+@on_postgres
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_publish_that_the_endpoint_does_not_await_is_not_lost(shop: Shop, commits: bool) -> None:
+    app, _, database = async_application(shop)
+    tasks = []
+
+    @app.post("/")
+    async def forget(session: database) -> None:
+        await session.execute(select(Order))
+        if commits:
+            session.add(Order())
+            await session.commit()
+        tasks.append(asyncio.create_task(aqueue_json_publish(shop.jobs, "forgotten")))
+
+    async def main() -> None:
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+            await client.post("/")
+        await tasks[0]
+
+    asyncio.run(main())
+    assert shop.arrived() == ["forgotten"]
+
+
+@on_sqlite
+def test_a_transaction_that_a_stream_has_begun_keeps_its_events(shop: Shop) -> None:
+    app, _, database = async_application(shop)
+
+    @app.post("/")
+    async def export(session: database) -> StreamingResponse:
+        async def chunks() -> AsyncIterator[str]:
+            await aqueue_json_publish(shop.jobs, "before a chunk")
+            yield "first"
+            await session.begin()
+            await aqueue_json_publish(shop.jobs, "rolled back")
+            yield "second"
+
+        return StreamingResponse(chunks())
+
+    assert call_together(app, ["/"]) == [200]
+    assert shop.arrived() == ["before a chunk"]
+
+
+@on_sqlite
+def test_middleware_decides_after_an_error_status_also_in_a_mounted_application(shop: Shop) -> None:
+    app, mounted = FastAPI(), FastAPI()
+    app.mount("/shop", mounted)
+    bind(shop.engine, app=app)
+
+    @mounted.middleware("http")
+    async def with_session(request: Request, call_next: Any) -> Any:
+        with Session(shop.engine) as session:
+            response = await call_next(request)
+            session.commit() if response.status_code < 400 else session.rollback()
+        return response
+
+    @mounted.post("/{status}")
+    async def order(status: int) -> None:
+        await aqueue_json_publish(shop.jobs, status)
+        raise HTTPException(status)
+
+    assert call_together(app, ["/shop/202", "/shop/403"]) == [202, 403]
+    assert shop.arrived() == [202]
+
+
+@on_postgres
+def test_requests_with_a_connection_do_not_wait_for_the_loops_threads(shop: Shop) -> None:
+    bind(engine := create_engine(shop.url, pool_size=1, max_overflow=0), app=(app := FastAPI()))
+
+    @app.post("/")
+    async def order() -> None:
+        session = Session(engine)
+        session.execute(select(Order))
+        await aqueue_json_publish(shop.jobs, "read")
+
+    async def main() -> None:
+        loop, go_on = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        busy = loop.run_in_executor(None, go_on.wait, PATIENCE)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
+            await client.post("/")
+        assert not busy.done()
+        go_on.set()
+
+    asyncio.run(main())
+    assert shop.arrived() == ["read"]
+
+
+@on_postgres
+def test_a_request_fails_in_time_if_its_own_database_is_a_stalled_broker(shop: Shop) -> None:
+    bind(shop.engine)
+    shop.publish("first")
+    configure(broker=shop.address, publish_timeout=0.5)
+    with shop.engine.begin() as blocker:
+        blocker.execute(text("LOCK TABLE postroom.events"))
+        with pytest.raises(PublishError), Session(shop.engine):
+            shop.publish("stalled")

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import anyio
 import pytest
 from sqlalchemy import Insert, create_engine, event, select, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -354,6 +355,7 @@ def test_a_publish_that_is_awaited_after_its_transaction(shop: Shop) -> None:
         await asyncio.create_task(committed)
         async with sessions() as session:
             rolled_back = aqueue_json_publish(shop.jobs, "rolled back")
+            session.add(Order())
             await session.rollback()
         with pytest.raises(PostroomError, match="the transaction ended before the event could join it"):
             await asyncio.create_task(rolled_back)
@@ -437,3 +439,45 @@ def test_a_transaction_of_another_engine_is_reported_at_the_publish(shop: Shop, 
     (warning,) = caplog.messages
     assert warning.startswith(f"the event {event_id} for queue 'jobs' takes effect at once")
     assert "a session whose engine was not passed to bind()" in warning
+
+
+@on_both
+def test_a_listener_of_the_rollback_may_publish(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session:
+        event.listen(session, "after_rollback", lambda _: shop.publish("listener"))
+        session.execute(select(Order))
+        shop.publish("rolled back")
+        session.rollback()
+    assert shop.arrived() == ["listener"]
+
+
+@on_postgres
+def test_a_rollback_that_fails_discards_the_events_too(shop: Shop) -> None:
+    bind(shop.engine)
+    with Session(shop.engine) as session:
+        session.add(Order())
+        shop.publish("rolled back")
+        backend = session.scalar(text("SELECT pg_backend_pid()"))
+        with shop.engine.connect() as other:
+            other.execute(text(f"SELECT pg_terminate_backend({backend}, {PATIENCE * 1000:.0f})"))
+        with pytest.raises(DBAPIError):
+            session.rollback()
+    assert shop.arrived() == []
+
+
+@on_postgres
+def test_a_close_that_is_cancelled_still_settles_the_events(shop: Shop, caplog: Any) -> None:
+    bind(sessions := async_sessionmaker(shop.async_engine()))
+
+    async def main() -> None:
+        session = sessions()
+        await session.execute(text("DELETE FROM orders"))
+        await aqueue_json_publish(shop.jobs, "discarded")
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await session.close()
+        assert "is discarded" in caplog.text
+
+    asyncio.run(main())
+    assert shop.arrived() == []

@@ -26,7 +26,7 @@ def on(setting: str, *values: object, slow: bool = False) -> object:
 SETTINGS = ["sqlite-outbox", "postgres-broker", "postgres-outbox"]
 APPLICATIONS = ["plain", "Flask"]
 
-RARE_REQUESTS = [2054, 10_743, 11_551, 11_583, 11_775]
+RARE_REQUESTS = [2054, 10_743, 11_551, 11_583, 11_775, 30_034]
 """Seeds with which the longer form has found a fault. They draw other requests if ``draw_request`` changes."""
 
 
@@ -68,7 +68,7 @@ def test_jobs_in_a_consumer(observer: Observer, application: str, seeds: range) 
 @pytest.mark.parametrize(
     ("database", "outbox", "application", "seeds"),
     [on("sqlite-outbox", "plain", range(200, 220)), on("sqlite-outbox", "Flask", range(10, 18))]
-    + [on("postgres-broker", "plain", range(30, 40))]
+    + [on("postgres-broker", "plain", range(30, 40)), on("sqlite-outbox", "plain", range(333, 334))]
     + [on(each, app, range(200, 500), slow=True) for each in SETTINGS[:2] for app in APPLICATIONS],
     indirect=["database"],
 )

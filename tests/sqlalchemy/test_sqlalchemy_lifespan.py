@@ -15,7 +15,7 @@ def test_once_works_and_the_relays_blind_spot_is_reported(stage: Stage) -> None:
     assert stage.fork("-m", "postroom", "publish", "points", '{"n": 7}', "--app", APP).wait(PATIENCE) == 0
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [7])
-    stage.until(lambda: 'configure(outbox="shop.database:connect")' in stage.log())
+    stage.until(lambda: 'add outbox="shop.database:connect" to your call of configure()' in stage.log())
 
 
 @pytest.mark.parametrize("binds_at_import", ["", "yes"])

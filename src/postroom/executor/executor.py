@@ -339,7 +339,8 @@ def _start_lifespans(lifespans: Lifespans) -> None:
         logging.getLogger("postroom").warning(
             "a lifespan creates the application's engine, so `postroom relay` cannot find its outbox, where events "
             "stay if a process is killed after its commit: create the engine and call bind() when the application "
-            'is imported, or name a function that opens a connection, as in configure(outbox="shop.database:connect")'
+            'is imported, or add outbox="shop.database:connect" to your call of configure(), for a function that '
+            "opens a connection"
         )
 
 

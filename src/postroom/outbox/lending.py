@@ -66,7 +66,8 @@ class _Loan(Generic[T]):
                 if not self._is_over:
                     loop.call_soon_threadsafe(self._requests.put_nowait, request)
 
-            self._done = _threads(os.getpid()).submit(self._context.run, self._act, partial(self._execute, put))
+            threads = transaction_threads(os.getpid())
+            self._done = threads.submit(self._context.run, self._act, partial(self._execute, put))
             self._done.add_done_callback(lambda _: put(None))
         return await self._requests.get()
 
@@ -90,5 +91,6 @@ class _Loan(Generic[T]):
 
 
 @cache
-def _threads(pid: int) -> ThreadPoolExecutor:
+def transaction_threads(pid: int) -> ThreadPoolExecutor:
+    """Returns this process's threads for work that a task with an open transaction waits for."""
     return ThreadPoolExecutor(MAX_THREADS, "postroom-transaction")

@@ -12,8 +12,10 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, insert, ta
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
+from postroom.brokers.transactions import ConnectionTarget
 from postroom.errors import SettingsError
 from postroom.outbox.dialect import OUTBOX
+from postroom.runtime.runtime import current, settings
 
 from .internals import binds_of, engines_by_app
 from .writes import writes_of
@@ -115,6 +117,17 @@ class Binding:
     def is_in_memory(self) -> bool:
         """Whether the database is one of SQLite in memory, which other connections do not see."""
         return _in_memory(self.url)
+
+    @property
+    def is_broker(self) -> bool:
+        """Whether the settings name this database as the broker. It does not connect."""
+        url = self.url
+        broker = current().transactions() if url.get_backend_name() == "postgresql" else None
+        host, port = url.host or url.query.get("host", "/"), url.port or url.query.get("port", 5432)
+        return broker is not None and (
+            settings().database is not None
+            or (str(port).isdigit() and broker.is_at(ConnectionTarget(str(host), int(str(port)), url.database or "")))
+        )
 
     @property
     def file(self) -> Path | None:

@@ -1,11 +1,14 @@
 """Calls blocking functions from places where an event loop may be running."""
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import TypeVar
 
 from sqlalchemy.orm import Session
+
+from postroom.outbox.lending import transaction_threads
 
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet
@@ -25,7 +28,8 @@ def call_blocking(act: Callable[[], T]) -> T:
 
 def in_thread(act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, which goes on if the task is cancelled."""
-    return asyncio.shield(asyncio.get_running_loop().run_in_executor(None, copy_context().run, act))
+    loop, threads = asyncio.get_running_loop(), transaction_threads(os.getpid())
+    return asyncio.shield(loop.run_in_executor(threads, copy_context().run, act))
 
 
 async def call_on_session(session: Session | None, act: Callable[[], T]) -> T:

@@ -34,7 +34,7 @@ from .results import SQLAlchemyResults
 from .sessions import Scope, Use
 from .tracking import track_sessions
 from .version import refuse_old_version
-from .writes import writes_of
+from .writes import Evidence, writes_of
 
 T = TypeVar("T")
 
@@ -124,15 +124,16 @@ class SQLAlchemyDatabase:
         if using is not None:
             raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
         uses = self._candidates(described(queue, messages))
-        if _joins_only_writes(queue, uses) and not any(map(_has_written, uses)):
-            uses = []
+        asked = _joined_only_for_writes(queue, uses)
+        if not any(map(_has_written, asked)):
+            uses = [use for use in uses if use not in asked]
         self._publish(uses, queue, messages, delay)
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         uses = self._candidates(described(queue, messages))
-        if _joins_only_writes(queue, uses):
-            answers = [await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in uses]
-            uses = uses if any(answers) else []
+        asked = _joined_only_for_writes(queue, uses)
+        if not any([await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in asked]):
+            uses = [use for use in uses if use not in asked]
         publish = partial(self._publish, uses, queue, messages, delay)
         if uses and not current().extensions.select(Extension.around_publish):
             publish()  # to hold an event does not block, but middleware may
@@ -141,7 +142,7 @@ class SQLAlchemyDatabase:
 
     def _publish(self, uses: list[Use], queue: str, messages: Sequence[Message], delay: float) -> None:
         if not (uses := [use for use in uses if use.is_open]):
-            sessions.refuse_if_late()
+            sessions.refuse_if_late(described(queue, messages))
             blocking.call_blocking(partial(publish_in_order, queue, messages, delay))
         elif messages:
             write = partial(insert, queue=queue, messages=messages, delay=delay)
@@ -153,7 +154,7 @@ class SQLAlchemyDatabase:
         name = described_cancellation(queue, event_id)
         at_once, uses = partial(cancel_in_order, queue, event_id, running), self._candidates(name)
         if not uses:
-            sessions.refuse_if_late()
+            sessions.refuse_if_late(name)
             return at_once()
         write = partial(insert_cancellation, queue=queue, event_id=event_id, running=running)
         held.hold(uses, held.Held(name, write, at_once, self.binding))
@@ -245,19 +246,22 @@ class _Greenlets:
     wait = staticmethod(internals.wait_in_greenlet)
 
 
-def _joins_only_writes(queue: str, uses: list[Use]) -> bool:
-    """Returns whether these sessions may hold an event only if they have written, because it would wait for long:
-    in a background task that does not use them, and for a live event in a worker or a WebSocket."""
+def _joined_only_for_writes(queue: str, uses: list[Use]) -> list[Use]:
+    """Returns the sessions that may hold an event only if they have written, because it would wait for long: those
+    that a background task has not used, and for a live event those of a worker or a WebSocket."""
     scope = sessions.scope.get()
-    if scope is None or not uses:
-        return False
+    if scope is None:
+        return []
     if queue == EVENTS and scope.is_long:
-        open_sessions = filter(None, (use.session() for use in uses))
-        return not (any(use.managed for use in uses) or any(writes_of(its).are_announced() for its in open_sessions))
-    return all(map(scope.has_left, uses))
+        announced = (writes_of(session).is_explicit() for use in uses if (session := use.session()) is not None)
+        return [] if any(use.managed for use in uses) or any(announced) else uses
+    return list(filter(scope.is_left_over, uses))
 
 
 def _has_written(use: Use) -> bool:
     """A transaction that has failed will never commit, so an event does not wait for it."""
-    session = use.session()
-    return session is not None and bool(writes_of(session).exist())
+    if (session := use.session()) is None:
+        return False
+    if sessions.was_not_awaited():  # the request's task may be using the connection
+        return writes_of(session).evidence > Evidence.ONLY_READS
+    return bool(writes_of(session).exist())

@@ -4,7 +4,7 @@ The session holds them, as it holds an object after ``add``, and writes them whe
 connection, takes no lock, and works from any thread. Three other moments settle them, and each asks ``writes.py``
 whether the session has written. If it has not, the events depend on nothing, and are published. If it has:
 
-- before a response is sent, they are written into its transaction;
+- before a response starts, they are written into its transaction;
 - at the end of a scope, they stay, because the session may still commit;
 - when it is closed, they are discarded with its writes, and a warning names them.
 
@@ -24,10 +24,10 @@ from typing import Any, Final
 
 from msgspec import Struct
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.brokers import process_hooks
-from postroom.errors import NotPublished, PostroomError
+from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.outbox.connection import join
 from postroom.outbox.rows import Transaction
 from postroom.runtime.runtime import current
@@ -35,6 +35,7 @@ from postroom.threads import start
 
 from . import sessions, unbound_app
 from .binding import Binding
+from .blocking import call_blocking
 from .sessions import Scope, Use
 from .writes import Evidence, Writes, writes_of
 
@@ -78,11 +79,12 @@ _watched: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 
 def hold(uses: list[Use], held: Held) -> None:
     """Adds a publish or a cancellation to the first of these sessions. Raises PostroomError."""
-    sessions.refuse_if_late()
+    sessions.refuse_if_late(held.name)
+    uses[0].touch()
     held.scope, held.handling = sessions.scope.get(), id(sys.exception())
     held.outer = [(use, use.rollbacks) for use in uses[1:]]
     if held.scope is None:
-        unbound_app.warn_if_in_request(held.name, held.binding)
+        unbound_app.warn_if_in_request(held.name, held.binding, uses[0].user.is_pooled)
     _add(uses[0], held)
 
 
@@ -106,7 +108,7 @@ def _add(use: Use, held: Held) -> None:
 def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
     found, transaction = [], session.get_nested_transaction()
     while transaction is not None:
-        if transaction.nested:
+        if transaction.nested and transaction.is_active:  # a listener of its rollback is outside it
             found.append(weakref.ref(transaction))
         transaction = transaction.parent
     return found
@@ -188,8 +190,24 @@ def rolled_back(use: Use, savepoint: SessionTransaction | None = None) -> None:
 def before_response(use: Use) -> Publish:
     """Publishes the events that depend on no write, and writes the others into their transaction. Raises
     PostroomError or the database's error if an event cannot be stored."""
-    session, holding = use.session(), _held.get(use)
-    if holding is None or all(each.written_in is not None for each in holding.events):
+    publish = _release_for_client(use)
+    if (session := use.session()) is not None and (holding := _held.get(use)) and _can_store_early(holding):
+        _write(session, use)
+    return publish
+
+
+def before_chunk(started: int, use: Use) -> Publish:
+    """Publishes the events that depend on no write, before a chunk of a response that has started at this moment.
+    A transaction that the stream itself has begun explicitly keeps its events."""
+    transaction = None if (session := use.session()) is None else session.get_transaction()
+    is_explicit = transaction is not None and transaction.origin is SessionTransactionOrigin.BEGIN
+    if session is not None and is_explicit and writes_of(session).began > started:
+        return None
+    return _release_for_client(use)
+
+
+def _release_for_client(use: Use) -> Publish:
+    if use.managed or (holding := _held.get(use)) is None:
         return None
     depends = _dependence(holding)
     for held, answer in depends.items():
@@ -198,18 +216,17 @@ def before_response(use: Use) -> Publish:
                 f"{held.name} is not stored, because the transaction that it has joined has failed or lost its "
                 "connection. After a database error that you catch, call session.rollback() and publish again"
             )
-    publish = _release(use, [each for each in depends if not (depends[each] or use.managed)])
-    if session is not None and is_holding(use) and _can_store_early(holding):
-        _write(session, use)
-    return publish
+    return _release(use, [each for each in depends if not depends[each]])
 
 
 def _can_store_early(holding: _Holding) -> bool:
     writes = holding.writes
+    if writes.is_rolled_back:
+        return False
     if holding.events[0].binding.url.get_backend_name() == "sqlite":
         # The first write would lock the whole file against the background tasks, until the session ends.
-        return not writes.has_failed_flush and bool(writes.are_in_database())
-    return not writes.errors or (not writes.has_failed_flush and writes.are_in_database() is not None)
+        return bool(writes.are_in_database())
+    return not writes.errors or writes.are_in_database() is not None
 
 
 def scope_ended(use: Use) -> Publish:
@@ -219,17 +236,28 @@ def scope_ended(use: Use) -> Publish:
     return _release(use, [each for each, depends in _dependence(holding).items() if depends is False])
 
 
-def closed(use: Use, error: BaseException | None = None) -> Publish:
+def closed(use: Use, error: BaseException | None = None, may_ask: bool = True) -> Publish:
     """Settles all that a session holds when nothing will commit it. ``error`` is the exception that has ended it."""
     if (holding := _held.get(use)) is None:
         return None
-    depends = _dependence(holding)
+    depends = _dependence(holding, may_ask)
     holding.events = [each for each in depends if depends[each] is False]
     for held in depends:
         if depends[held] is not False:
             _warn(held, "its session ended without committing its changes")
     # Postroom commits a managed session even after the application has closed it.
     return _release(use, [] if use.managed else holding.events, error)
+
+
+def collect_in(managed: Use) -> None:
+    """Passes to the session of ``once`` what the readers that its worker has left open still hold."""
+    seen: set[Use] = set()
+    while (
+        inner := {use for use in list(_held) if any(managed in dict(each.outer) for each in _events_of(use))} - seen
+    ):
+        seen.add(use := max(inner, key=lambda each: each.number))  # it may hand its events to an older one
+        if (publish := scope_ended(use)) is not None:
+            call_blocking(publish)  # these are from before the transaction
 
 
 def release_unchanged() -> None:
@@ -239,15 +267,24 @@ def release_unchanged() -> None:
             publish()
 
 
-def _dependence(holding: _Holding) -> dict[Held, bool | None]:
+def _dependence(holding: _Holding, may_ask: bool = True) -> dict[Held, bool | None]:
     """Returns for each event whether it shares the fate of uncommitted writes, or None if that cannot be known."""
     writes = holding.writes
-    if (answer := writes.exist()) is not None:
+    if may_ask and (answer := writes.exist()) is not None:
         return dict.fromkeys(holding.events, answer)
-    # The transaction is lost. An event that was published after the application saw that does not depend on it.
-    errors, evidence = writes.errors, writes.evidence
-    answer = False if evidence is Evidence.ONLY_READS else True if evidence is Evidence.WRITES and errors else None
-    return {each: False if 0 < errors == each.errors else answer for each in holding.events}
+    return {each: _dependence_without_answer(each, writes) for each in holding.events}
+
+
+def _dependence_without_answer(held: Held, writes: Writes) -> bool | None:
+    if writes.is_rolled_back:
+        return True
+    if writes.evidence is Evidence.ONLY_READS:
+        return False
+    if not writes.errors:  # the connection is lost, and the application does not know it
+        return None
+    if held.errors == writes.errors:  # it was published after the application saw the failure
+        return False
+    return True if writes.evidence is Evidence.WRITES else None
 
 
 def _release(use: Use, events: list[Held], error: BaseException | None = None) -> Publish:
@@ -278,7 +315,7 @@ def _release(use: Use, events: list[Held], error: BaseException | None = None) -
 
 
 def _warn(held: Held, why: str) -> None:
-    log.warning("%s is discarded, because %s. Commit the session, or publish with outbox=False", held.name, why)
+    log.warning("%s is discarded, because %s. To publish it in any case, pass outbox=False", held.name, why)
 
 
 # Publishing
@@ -294,18 +331,21 @@ def _publish(events: list[Held]) -> None:
         try:
             held.at_once()
         except PostroomError as error:
-            if _write_apart(events[done:]):
+            if _write_to_outbox(events[done:]):
                 return
             for lost in events[done:]:
-                log.error("%s may be lost, because neither the broker nor the outbox took it: %s", lost.name, error)
+                fate = "may not be" if lost is held and isinstance(error, PublishUnknown) else "is not"
+                log.error(
+                    "%s %s stored, because neither the broker nor an outbox took it: %s", lost.name, fate, error
+                )
             raise
 
 
-def _write_apart(events: list[Held]) -> bool:
+def _write_to_outbox(events: list[Held]) -> bool:
     """Writes the events in a transaction of their own. Returns whether it has committed."""
     binding = events[0].binding
     with suppress(PostroomError, SQLAlchemyError):  # the broker's error is raised instead
-        if not binding.is_in_memory:
+        if not (binding.is_in_memory or binding.is_broker):
             with binding.outbox_engine.begin() as connection:
                 join(connection, lambda transaction: [held.write(transaction) for held in events])
             return True

@@ -20,7 +20,7 @@ from postroom.runtime.runtime import current
 from . import held
 from .binding import Binding
 from .internals import in_greenlet
-from .sessions import candidates, joining, known_use
+from .sessions import candidates, joining, known_use, use_of
 from .shared_transaction import SharedTransaction, current_transaction, refuse_autocommit
 from .statements import committed, connected, execute, make_tables, source_of
 
@@ -136,6 +136,7 @@ class SQLAlchemyInbox(SQLInbox):
         if not session.is_active:
             raise self._rolled_back()
         if not shared.failure and not shared.connection.invalidated:
+            held.collect_in(use_of(session))
             if not session.in_transaction():  # its factory may have turned autobegin off
                 session.begin()
             session.commit()

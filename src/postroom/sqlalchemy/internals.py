@@ -1,7 +1,8 @@
 """Everything that Postroom needs from SQLAlchemy beyond its public interface, each with its reason.
 
 No other module uses a private or undocumented name of SQLAlchemy, or replaces one of its methods. Check this module
-against each new version.
+against each new version. (``event_sessions.py`` replaces the documented attribute ``registry`` of a bound scoped
+session.)
 """
 
 import sys

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from postroom.errors import PostroomError
 
 from . import held, scopes, sessions
 from .sessions import Scope
+from .writes import moments
 
 _END: Final = object()
 
@@ -20,9 +22,7 @@ def follow_requests(flask: Any) -> None:
 
 
 class _Request(Scope):
-    def __init__(self) -> None:
-        super().__init__()
-        self.outer = sessions.scope.get()
+    """The scope of a request, as opposed to that of a chunk or of a worker around a test client."""
 
 
 def _started(app: Any, **_: Any) -> None:
@@ -53,6 +53,7 @@ class _Stream:
     """The body of a streamed response, which runs after the request's teardown. Each chunk has a scope."""
 
     def __init__(self, body: Iterable[Any]) -> None:
+        self._started = next(moments)
         self._body = body
         self._chunks = iter(body)
 
@@ -62,7 +63,8 @@ class _Stream:
     def __next__(self) -> Any:
         with scopes.blocking_scope(scope := Scope()):
             chunk = next(self._chunks, _END)
-            scopes.settle(scope, held.before_response)
+            scopes.settle(scope, partial(held.before_chunk, self._started))
+            scope.holding.clear()  # the others wait for their transaction
         if chunk is _END:
             raise StopIteration
         return chunk

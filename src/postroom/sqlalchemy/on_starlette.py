@@ -1,14 +1,13 @@
 """Follows the requests of a FastAPI or Starlette application, and stores their events before a response is sent."""
 
+from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
-
-from sqlalchemy.orm import Session
 
 from postroom.errors import SettingsError
 
 from . import held, scopes, sessions
-from .sessions import Scope
+from .sessions import Scope, Use
 
 _followed: Final[WeakSet[Any]] = WeakSet()
 
@@ -27,6 +26,9 @@ def follow_requests(app: Any) -> None:
     def build_with_scopes() -> Any:
         # The endpoint needs the innermost place, because other middleware may run it in another task. That middleware
         # may publish too, and so needs a scope around it, even if it is added after ``bind``.
+        for route in app.routes:
+            if hasattr(mounted := getattr(route, "app", None), "user_middleware"):
+                follow_requests(mounted)
         others, own = app.user_middleware, Middleware(_Middleware)
         app.user_middleware = [own, *others, own] if others else [own]
         try:
@@ -46,19 +48,46 @@ class _Middleware:
         if request["type"] == "lifespan":
             await self.app(request, receive, send)
             return
-        for value in request.get("state", {}).values():  # other middleware may have set ``request.state.db``
-            if isinstance(session := getattr(value, "sync_session", value), Session):
-                sessions.adopt(session)
         scope = Scope(is_long=request["type"] == "websocket")
+        _adopt_sessions_of_middleware(request, scope)
 
         async def store_and_send(message: Any) -> None:
-            if scope.holding:
-                await scopes.asettle(scope, held.before_response)
             if message["type"] == "http.response.start":
-                sessions.adopt_all(scope)  # a streamed response may have a task of its own
-            elif not message.get("more_body"):
-                scope.note_answer()
+                if message["status"] >= 400:  # middleware may decide by the status whether it rolls back
+                    _leave_to_middleware(scope)
+                if scope.holding:
+                    await scopes.asettle(scope, held.before_response)
+                scope.note_response()
+            elif scope.responded is not None:
+                if scope.holding:
+                    _leave_to_middleware(scope)
+                    await scopes.asettle(scope, partial(held.before_chunk, scope.responded))
+                if not message.get("more_body"):
+                    scope.note_answer()
             await send(message)
 
         async with scopes.async_scope(scope):
-            await self.app(request, receive, send if scope.is_long else store_and_send)
+            try:
+                await self.app(request, receive, send if scope.is_long else store_and_send)
+            finally:
+                _leave_to_middleware(scope)
+
+
+def _adopt_sessions_of_middleware(request: Any, scope: Scope) -> None:
+    """Lets the endpoint's task join the sessions that middleware has opened, perhaps in another task."""
+    outer = scope.outer
+    in_state = [getattr(value, "sync_session", value) for value in request.get("state", {}).values()]
+
+    def is_meant(task: object, use: Use) -> bool:
+        is_of_outer = outer is not None and task == outer.task and use.number > outer.began
+        return is_of_outer or any(use.session() is each for each in in_state)
+
+    sessions.adopt(is_meant)
+
+
+def _leave_to_middleware(scope: Scope) -> None:
+    """Passes the sessions that middleware has opened to the scope around it. Once the response has started, that
+    middleware may be ending them in another task."""
+    if (outer := scope.outer) is not None:
+        for use in [each for each in scope.holding if each.number < scope.began]:
+            outer.holding[use] = scope.holding.pop(use)

@@ -7,7 +7,6 @@ from typing import Final
 from sqlalchemy import URL
 from sqlalchemy.exc import SQLAlchemyError
 
-from postroom.brokers.transactions import ConnectionTarget
 from postroom.errors import OutboxError, PostroomError, SettingsError
 from postroom.outbox import tables
 from postroom.outbox.database import Database
@@ -15,7 +14,7 @@ from postroom.outbox.dialect import OUTBOX, SQLALCHEMY_VENDORS
 from postroom.outbox.rows import Transaction
 from postroom.relay import background_relay
 from postroom.relay.sources import Source, opened_with
-from postroom.runtime.runtime import current, settings
+from postroom.runtime.runtime import current
 
 from .binding import Binding
 from .tables import create_tables
@@ -40,12 +39,12 @@ class Outbox:
         """Returns the outbox, unless no other connection could read it."""
         with suppress(SettingsError):  # the application has no engine yet
             if not self._binding.is_in_memory and self._binding.url.get_backend_name() in SQLALCHEMY_VENDORS:
-                return [Source(NAME, self.open, not self._has_broker(), file=self._binding.file)]
+                return [Source(NAME, self.open, not self._binding.is_broker, file=self._binding.file)]
         return []
 
     def open(self) -> Database:
         """Opens the outbox on a blocking connection. Raises OutboxError."""
-        if not self._exists and current().test_relay is None and not self._has_broker():
+        if not self._exists and current().test_relay is None and not self._binding.is_broker:
             with suppress(PostroomError):  # the first statement reports what is wrong
                 self._create()
         return opened_with(NAME, lambda: self._binding.outbox_engine.raw_connection())
@@ -89,15 +88,6 @@ class Outbox:
                 "`postroom sql`, and run it as a role that may create tables"
             ) from error
         self._exists = True
-
-    def _has_broker(self) -> bool:
-        url = self._binding.url
-        broker = current().transactions() if url.get_backend_name() == "postgresql" else None
-        host, port = url.host or url.query.get("host", "/"), url.port or url.query.get("port", 5432)
-        return broker is not None and (
-            settings().database is not None
-            or (str(port).isdigit() and broker.is_at(ConnectionTarget(str(host), int(str(port)), url.database or "")))
-        )
 
 
 def _place(url: URL) -> tuple[object, ...]:

@@ -17,7 +17,7 @@ from .event_sessions import EventSessions
 from .sessions import Scope, Use
 
 Settle = Callable[[Use], held.Publish]
-"""``held.before_response`` or ``held.scope_ended``."""
+"""``held.before_response``, ``held.before_chunk`` or ``held.scope_ended``."""
 
 
 def around_worker(handler: Handler) -> Handler:
@@ -127,11 +127,12 @@ def _settle(how: Settle, use: Use) -> held.Publish:
 
 
 def _holders(scope: Scope) -> Iterator[Use]:
-    """Yields the sessions that hold events, the newest first, because it may hand its events to an older one."""
+    """Yields the sessions that hold events and that nothing else is using. The newest comes first, because it may
+    hand its events to an older one."""
     event, seen = event_sessions.running.get(), set[Use]()
     while waiting := scope.holding.keys() - seen:
         seen.add(use := max(waiting, key=lambda each: each.number))
         if not held.is_holding(use):
             scope.holding.pop(use, None)
-        elif event is None or not event.is_on_busy_thread(use.session()):  # a question would wait for its statement
+        elif scope.may_settle(use) and not (event is not None and event.is_on_busy_thread(use.session())):
             yield use

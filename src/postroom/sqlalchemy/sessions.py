@@ -7,11 +7,10 @@ such sessions are also listed in the ``Scope`` of their request.
 """
 
 import asyncio
-import itertools
 import logging
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,23 +23,25 @@ from postroom.runtime.runtime import current
 
 from . import unbound_app
 from .binding import Binding
-from .writes import Evidence, writes_of
+from .writes import Evidence, moments, writes_of
 
 log = logging.getLogger("postroom")
 
 T = TypeVar("T")
 
 _USE: Final = "postroom.use"
-_numbers = itertools.count()
 
 _Task = weakref.ref[asyncio.Task[Any]]
 
 
 class Caller(NamedTuple):
-    """The thread on which code runs, and its task if it has one."""
+    """The thread on which code runs, and its task if it has one. ``sender`` is the task that sends a response, if
+    the code runs in that task or for it. ``is_pooled``: it runs on one of Starlette's threads."""
 
     thread: int
     task: _Task | None
+    sender: _Task | None
+    is_pooled: bool
 
 
 class Use:
@@ -48,17 +49,33 @@ class Use:
 
     ``committed``: it has committed before, most recently in the scope ``committed_in``. ``committer``: the code that
     is committing it now. ``managed``: Postroom will commit it or roll it back. ``rollbacks`` counts the transactions
-    whose work was discarded. ``number`` and ``last_used`` order its beginning and its latest use among others."""
+    that ended without a commit, and ``discards`` those of them that may have had writes. ``number`` and ``last_used``
+    are the moments of its beginning and of its latest use, and ``opener`` and ``user`` are the code that did it."""
 
     def __init__(self, session: Session) -> None:
         self.session = weakref.ref(session)
-        self.number = self.last_used = next(_numbers)
+        self.number = self.last_used = next(moments)
+        self.opener = self.user = caller()
         self.is_open = True
+        self.is_spare = False
+        """Whether Postroom has created this scoped session for a publish to join, and nothing has used it."""
         self.committed = False
         self.committed_in: Scope | None = None
         self.committer: Caller | None = None
         self.managed = False
-        self.rollbacks = 0
+        self.rollbacks = self.discards = 0
+
+    def touch(self) -> None:
+        """Records that the calling code uses the session."""
+        self.last_used, self.user, self.is_spare = next(moments), caller(), False
+
+
+class _Call(NamedTuple):
+    """A publish that another thread or task carries out: the caller's session, its ``discards``, and the moment."""
+
+    use: Use
+    discards: int
+    moment: int
 
 
 class _Entry(Struct, frozen=True):
@@ -78,26 +95,53 @@ class Scope:
         self.shared: list[Use] = []
         self.holding: dict[Use, Session | None] = {}
         self.failed = False
+        self.outer = scope.get()
+        self.began = next(moments)
+        self.responded: int | None = None
+        """The moment at which the response started."""
         self._answered: int | None = None
+
+    def may_settle(self, use: Use) -> bool:
+        """Returns whether the calling code may use this session now, because nothing else is using it. A session is
+        not safe for concurrent use, and one that another task or thread is using will be ended there."""
+        here, user = caller(), use.user
+        is_streaming = self.responded is not None and self._answered is None
+        if user.task is not None:
+            task = user.task()
+            waiting = (here.task,) if is_streaming else (here.task, self.task)
+            return task is None or task.done() or user.task in waiting
+        if user.thread == here.thread or self.is_long:  # a worker knows its busy threads
+            return True
+        if is_streaming:
+            return user.sender == here.task
+        return use.opener.task is not None or use.opener.is_pooled or use.number < self.began
+
+    def note_response(self) -> None:
+        """Records that the calling task starts the response. A streamed one may have a task of its own."""
+        self.responded = next(moments)
+        _sender.set(_task())
+        adopt(lambda entry_task, use: entry_task == self.task, self.shared)
 
     def note_answer(self) -> None:
         """Records that the response is complete. What runs from now on is a background task."""
-        self._answered = next(_numbers)
+        self._answered = next(moments)
 
     @property
     def is_answered(self) -> bool:
         return self._answered is not None
 
-    def has_left(self, use: Use) -> bool:
+    def is_left_over(self, use: Use) -> bool:
         """Returns whether the response is complete, and no background task has used this session since."""
-        return self._answered is not None and use.last_used < self._answered
+        if self._answered is None or (session := use.session()) is None:
+            return False
+        return max(use.last_used, writes_of(session).latest_statement) < self._answered
 
 
 scope: Final[ContextVar[Scope | None]] = ContextVar("postroom_scope", default=None)
 _entries: Final[ContextVar[tuple[_Entry, ...]]] = ContextVar("postroom_sessions", default=())
 _chosen: Final[ContextVar[tuple[Use, ...] | None]] = ContextVar("postroom_chosen_sessions", default=None)
-_called_in: Final[ContextVar[tuple[Use, int] | None]] = ContextVar("postroom_called_in", default=None)
-"""The session of the code for which this thread or task publishes, and its number of rollbacks at the call."""
+_called_in: Final[ContextVar[_Call | None]] = ContextVar("postroom_called_in", default=None)
+_sender: Final[ContextVar[_Task | None]] = ContextVar("postroom_sender", default=None)
 _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 """The open sessions of blocking dependencies whose request has no scope."""
 
@@ -107,7 +151,8 @@ _unreachable: Final[weakref.WeakSet[Use]] = weakref.WeakSet()
 
 def candidates(binding: Binding) -> list[Use]:
     """Returns the open sessions of this request, task or worker, beginning with the one that a publish joins. That
-    is the newest, unless it has committed and is idle. Raises SettingsError if a session may be out of reach."""
+    is the newest, unless it has committed and is idle, or is that of ``once``, which surrounds all others. Raises
+    SettingsError if a session may be out of reach."""
     task, its_scope, chosen = _task(), scope.get(), _chosen.get()
     uses = {entry.use for entry in _entries.get() if task is None or entry.task == task}
     if chosen is None:
@@ -118,11 +163,16 @@ def candidates(binding: Binding) -> list[Use]:
     if not found and chosen is None:
         if its_scope is None:
             if _unreachable and _of_database(set(_unreachable), binding):
-                unbound_app.refuse_publish_in_request()
+                unbound_app.refuse_publish_in_request(caller().is_pooled)
         elif not its_scope.is_answered:  # only a scope would publish what a new session holds
+            asked = next(moments)
             found = [use_of(session) for session in binding.sessions_in_scope(create=True)]
+            for use in found:
+                use.is_spare = use.number > asked
         found = found or [use for use, session in _open(uses) if binding.may_route_here(session)]
-    return sorted(found, key=lambda use: (_is_idle(use), -use.number))
+    # After a rollback an event depends on nothing, although the session's transaction may not have ended yet.
+    found = [use for use, session in _open(found) if use.managed or not writes_of(session).is_rolled_back]
+    return sorted(found, key=lambda use: (use.is_spare, _is_idle(use), use.managed, -use.number))
 
 
 def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
@@ -133,7 +183,7 @@ def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
     inherited = {entry.use for entry in _entries.get()}.union(its_scope.shared if its_scope is not None else ())
     for use, session in _open(inherited):
         writes = writes_of(session)
-        if not writes.are_announced() and writes.evidence is Evidence.ONLY_READS:
+        if writes.is_rolled_back or (not writes.is_explicit() and writes.evidence is Evidence.ONLY_READS):
             continue
         if _of_database({use}, binding):
             where = "the code that started this task"
@@ -150,7 +200,7 @@ def warn_of_unjoined_transaction(what: str, binding: Binding) -> None:
         return
 
 
-def _open(uses: set[Use]) -> list[tuple[Use, Session]]:
+def _open(uses: Iterable[Use]) -> list[tuple[Use, Session]]:
     return [(use, session) for use in uses if use.is_open and (session := use.session()) is not None]
 
 
@@ -162,8 +212,10 @@ def _of_database(uses: set[Use], binding: Binding) -> list[Use]:
 
 
 def _is_idle(use: Use) -> bool:
+    """Returns whether a session has done nothing since its commit."""
     session = use.session()
-    return use.committed and not (session is not None and session.in_transaction())
+    is_resumed = (its := scope.get()) is not None and use.committed_in is not its and use.last_used > its.began
+    return use.committed and not is_resumed and not (session is not None and session.in_transaction())
 
 
 # Publishing for another task or thread
@@ -184,7 +236,8 @@ def joining(session: Any) -> Iterator[None]:
 
 @contextmanager
 def among(uses: tuple[Use, ...] | None) -> Iterator[None]:
-    """Hides the sessions that this context has opened so far. ``uses`` take the place of all other candidates."""
+    """Hides the sessions that this context has opened so far. ``uses`` take the place of all other candidates, and
+    with None the usual rules apply to the sessions that are opened from now on."""
     chosen, entries = _chosen.set(uses), _entries.set(())
     try:
         yield
@@ -221,12 +274,12 @@ def for_task(start: Callable[[], Awaitable[T]], binding: Binding) -> Coroutine[A
     return publish()
 
 
-def _first_of(uses: Sequence[Use]) -> tuple[Use, int] | None:
-    return (uses[0], uses[0].rollbacks) if uses else None
+def _first_of(uses: Sequence[Use]) -> _Call | None:
+    return _Call(uses[0], uses[0].discards, next(moments)) if uses else None
 
 
 @contextmanager
-def _on_behalf_of(uses: Sequence[Use], called_in: tuple[Use, int] | None) -> Iterator[None]:
+def _on_behalf_of(uses: Sequence[Use], called_in: _Call | None) -> Iterator[None]:
     token = _called_in.set(called_in)
     try:
         with among(tuple(uses)):
@@ -235,10 +288,18 @@ def _on_behalf_of(uses: Sequence[Use], called_in: tuple[Use, int] | None) -> Ite
         _called_in.reset(token)
 
 
-def refuse_if_late() -> None:
-    """Raises PostroomError if the transaction for which this thread or task publishes has been rolled back."""
-    if (called_in := _called_in.get()) is not None and called_in[0].rollbacks != called_in[1]:
-        raise PostroomError("nothing was published, because the transaction ended before the event could join it")
+def was_not_awaited() -> bool:
+    """Returns whether this publish was called by an endpoint that has answered without waiting for it."""
+    call, its_scope = _called_in.get(), scope.get()
+    return call is not None and its_scope is not None and call.moment < (its_scope.responded or 0)
+
+
+def refuse_if_late(what: str) -> None:
+    """Raises PostroomError if this thread or task publishes for a transaction whose writes have been discarded."""
+    if (called_in := _called_in.get()) is not None and called_in.use.discards != called_in.discards:
+        why = f"{what} is discarded, because the transaction ended before the event could join it"
+        log.warning("%s. Await the publish inside the transaction", why)  # nobody may be waiting for the exception
+        raise PostroomError(why)
 
 
 # Recording where sessions are used
@@ -259,13 +320,9 @@ def known_use(session: Session) -> Use | None:
 
 def note(session: Session) -> Use:
     """Records that the session is used in this context."""
-    use, task, entries = use_of(session), _task(), _entries.get()
-    use.last_used = next(_numbers)
-    for entry in entries:
-        if entry.use is use and entry.task == task:
-            return use
-    _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _Entry(use, task)))
-    if task is None and unbound_app.is_threadpool():
+    use = use_of(session)
+    use.touch()
+    if _list(use) and use.user.is_pooled:
         if (its_scope := scope.get()) is not None:
             its_scope.shared = [*(each for each in its_scope.shared if each.is_open and each is not use), use]
         elif unbound_app.is_entering_dependency():
@@ -273,18 +330,21 @@ def note(session: Session) -> Use:
     return use
 
 
-def adopt(session: Session) -> None:
-    """Lets this task join a session that it has inherited."""
-    if any(entry.use.session() is session and entry.use.is_open for entry in _entries.get()):
-        note(session)
+def adopt(is_meant: Callable[[_Task | None, Use], bool], others: Sequence[Use] = ()) -> None:
+    """Lets this task join ``others``, and the inherited sessions that ``is_meant`` selects by their task."""
+    for use in [*(entry.use for entry in _entries.get() if is_meant(entry.task, entry.use)), *others]:
+        if use.is_open:
+            _list(use)
 
 
-def adopt_all(request: Scope) -> None:
-    """Lets this task join the sessions of a request, whose own task waits for it."""
-    if _task() != request.task:
-        uses = {entry.use for entry in _entries.get() if entry.task == request.task}
-        for _, session in _open(uses.union(request.shared)):
-            note(session)
+def _list(use: Use) -> bool:
+    """Adds a session to those of this task. Returns False if it is among them already."""
+    task, entries = _task(), _entries.get()
+    for entry in entries:
+        if entry.use is use and entry.task == task:
+            return False
+    _entries.set((*(each for each in entries if each.use.is_open and each.use.session()), _Entry(use, task)))
+    return True
 
 
 def forget_inherited() -> None:
@@ -293,7 +353,10 @@ def forget_inherited() -> None:
 
 
 def caller() -> Caller:
-    return Caller(threading.get_ident(), _task())
+    task = _task()
+    # Starlette runs blocking endpoints and dependencies on the threads of anyio.
+    is_pooled = task is None and type(threading.current_thread()).__module__.startswith("anyio.")
+    return Caller(threading.get_ident(), task, _sender.get(), is_pooled)
 
 
 def _task() -> _Task | None:

@@ -14,9 +14,10 @@ from . import event_sessions, held, internals
 from .blocking import call_blocking
 from .sessions import caller, known_use, note, scope
 from .shared_transaction import Guest
-from .writes import Evidence, Mark, count_statements, writes_of
+from .writes import Evidence, Mark, count_statements, moments, writes_of
 
 _COMMITTED: Final = "postroom.committed"
+_CLOSING: Final = "postroom.closing"
 
 
 def track_sessions() -> None:
@@ -48,30 +49,46 @@ def _create(session: Session, create: Callable[[], None]) -> None:
 
 
 def _roll_back(session: Session, roll_back: Callable[[], None]) -> None:
-    if not session.in_transaction():
-        _after_soft_rollback(session, None)
+    if (use := known_use(session)) is not None:
+        note(session)
+        if session.in_transaction():
+            # Other tasks may publish while the database rolls back.
+            use.discards += (writes := writes_of(session)).evidence > Evidence.ONLY_READS
+            writes.is_rolled_back = True
+        else:
+            held.rolled_back(use)
+            use.rollbacks += 1
     roll_back()
 
 
 def _close(session: Session, close: Callable[[], None]) -> None:
-    use, publish = known_use(session), None
+    if (use := known_use(session)) is None:
+        close()
+        return
+    publish, error = None, internals.closing_error()
+    use.is_open, session.info[_CLOSING] = use.managed, use
     try:
-        if use is not None:
-            use.is_open = use.managed
-            publish = held.closed(use, internals.closing_error())
-            use.rollbacks += session.in_transaction() and writes_of(session).evidence > Evidence.ONLY_READS
-    finally:
         try:
-            close()
+            use.discards += writes_of(session).evidence > Evidence.ONLY_READS
+            publish = held.closed(use, error)
+        except BaseException:  # the task was cancelled while it asked the database
+            publish = held.closed(use, error, may_ask=False)
+            raise
         finally:
-            if publish is not None:
-                call_blocking(publish)
+            close()
+    finally:
+        session.info.pop(_CLOSING, None)
+        if publish is not None:
+            call_blocking(publish)
 
 
 def _transaction_created(session: Session, transaction: SessionTransaction) -> None:
     note(session)
     if transaction.parent is None:
+        writes_of(session).began = next(moments)
         event_sessions.note_transaction(transaction)
+    elif transaction.nested:
+        writes_of(session).begin_savepoint(transaction)
 
 
 def _connection_taken(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
@@ -107,28 +124,32 @@ def _after_commit(session: Session) -> None:
 def _after_rollback(session: Session) -> None:
     # A failed flush rolls the database back, but the session's transaction lasts until the application ends it.
     if not session.in_nested_transaction():
-        writes_of(session).has_failed_flush = True
+        writes_of(session).is_rolled_back = True
 
 
-def _after_soft_rollback(session: Session, transaction: SessionTransaction | None) -> None:
-    if (use := known_use(session)) is None:
-        return
-    if transaction is None or transaction.parent is None:
-        held.rolled_back(use)
-        use.rollbacks += 1
-    elif transaction.nested:
+def _after_soft_rollback(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.nested and (use := known_use(session)) is not None:
         held.rolled_back(use, transaction)
+        writes_of(session).undo_savepoint(transaction)
 
 
 def _after_transaction(session: Session, transaction: SessionTransaction) -> None:
+    """SQLAlchemy calls this however the transaction has ended, also if its rollback has failed."""
     if transaction.parent is not None:
         return
-    writes_of(session).end()
-    is_committed = session.info.pop(_COMMITTED, False)
-    if (use := known_use(session)) is not None:
-        use.committer = None
-        if is_committed:
-            use.committed, use.committed_in = True, scope.get()
-            wake_now(session)  # so that the remaining events do not overtake those in the outbox
-            if (publish := held.committed(use)) is not None:
-                call_blocking(publish)
+    is_committed, closing = session.info.pop(_COMMITTED, False), session.info.get(_CLOSING)
+    use, writes = closing or known_use(session), writes_of(session)
+    may_have_written = not is_committed and writes.evidence > Evidence.ONLY_READS
+    writes.end()
+    if use is None:
+        return
+    use.committer = None
+    use.discards += may_have_written
+    use.rollbacks += may_have_written or not (is_committed or closing)
+    if is_committed:
+        use.committed, use.committed_in = True, scope.get()
+        wake_now(session)  # so that the remaining events do not overtake those in the outbox
+        if (publish := held.committed(use)) is not None:
+            call_blocking(publish)
+    elif not closing:
+        held.rolled_back(use)

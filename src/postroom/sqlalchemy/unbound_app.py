@@ -1,12 +1,12 @@
 """Reports a FastAPI or Starlette application that was not passed to ``bind``.
 
 Postroom sees nothing of such an application's requests, so this module looks at the stack and the thread instead.
+``is_pooled`` says whether the caller runs on one of Starlette's threads.
 """
 
 import asyncio
 import logging
 import sys
-import threading
 from collections.abc import Iterator
 from types import FrameType
 
@@ -17,11 +17,11 @@ from .binding import Binding
 log = logging.getLogger("postroom")
 
 
-def warn_if_in_request(what: str, binding: Binding) -> None:
+def warn_if_in_request(what: str, binding: Binding, is_pooled: bool) -> None:
     """Logs a warning the first time that a session holds an event in a request whose response Postroom cannot see."""
     if binding.has_warned_of_app or "starlette.routing" not in sys.modules:
         return
-    if is_threadpool() or any(_module_of(frame) == "starlette.routing" for frame in _stack()):
+    if is_pooled or any(_module_of(frame) == "starlette.routing" for frame in _stack()):
         binding.has_warned_of_app = True
         log.warning(
             "%s waits in memory until its session ends, which may be after the response. If it cannot be stored "
@@ -30,18 +30,13 @@ def warn_if_in_request(what: str, binding: Binding) -> None:
         )
 
 
-def refuse_publish_in_request() -> None:
+def refuse_publish_in_request(is_pooled: bool) -> None:
     """Raises SettingsError if this may be a request. Call it if a dependency has a session that is out of reach."""
-    if asyncio._get_running_loop() is not None or is_threadpool():
+    if asyncio._get_running_loop() is not None or is_pooled:
         raise SettingsError(
             "nothing was published, because a blocking dependency has opened a session on a thread of its own, "
             "and Postroom cannot tell for which request: pass the application, as in bind(engine, app=app)"
         )
-
-
-def is_threadpool() -> bool:
-    """Returns whether this is one of the threads on which Starlette runs blocking endpoints and dependencies."""
-    return type(threading.current_thread()).__module__.startswith("anyio.")
 
 
 def is_entering_dependency() -> bool:

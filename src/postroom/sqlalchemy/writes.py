@@ -1,26 +1,36 @@
 """Answers whether a connection or a session has written something. It never reads the text of a statement.
 
 The ORM knows the objects that are not flushed yet, and the database knows the rest. PostgreSQL is asked with a query,
-and SQLite's driver has a counter. Other databases report the affected rows of each statement, which are added up.
+and SQLite's driver has a counter. On MariaDB and MySQL, a statement is a write if SQLAlchemy has compiled it from
+``insert``, ``update`` or ``delete``, or if the server reports affected rows.
 """
 
+import asyncio
+import itertools
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
 from functools import cache
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.outbox.after_commit import is_in_transaction
 from postroom.outbox.connection import OWN_STATEMENT
 
-from .internals import in_greenlet
+from .internals import in_greenlet, run_in_greenlet
 
 BOOKKEEPING: Final = {OWN_STATEMENT: "bookkeeping"}
 """The execution options of statements for the inbox and the results, which do not count as writes."""
+
+LOOP_TIMEOUT: Final = 5.0
+"""Seconds for which a thread waits for the event loop to ask an async connection."""
+
+moments: Final = itertools.count()
+"""Orders statements, and other things that happen to sessions."""
 
 _TALLY: Final = "postroom.tally"
 _WRITES: Final = "postroom.writes"
@@ -43,7 +53,8 @@ WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation'
 
 
 class Evidence(IntEnum):
-    """What SQLAlchemy has seen of a transaction. It decides only if the database cannot be asked."""
+    """What SQLAlchemy has seen of a statement or a transaction. On PostgreSQL and SQLite it decides only if the
+    database does not answer."""
 
     ONLY_READS = 0
     DOUBT = 1
@@ -55,6 +66,7 @@ class _Tally:
 
     def __init__(self) -> None:
         self.statements = [0, 0, 0]
+        self.latest = -1
         self.errors = 0
         self.changes = 0
         """The writes that have succeeded."""
@@ -63,12 +75,15 @@ class _Tally:
 
 
 class Mark:
-    """A moment in the transaction of a connection. ``ask`` replaces the question to the database."""
+    """A moment in the transaction of a connection. If the connection is a guest of ``once``, ``ask`` knows
+    whether it has written."""
 
     def __init__(self, connection: Connection, ask: Callable[[], bool | None] | None = None) -> None:
         self.connection = connection
         self._ask = ask
         self._tally = _tally_of(connection)
+        self._is_counted = connection.dialect.name != "postgresql"
+        self._loop = asyncio._get_running_loop() if connection.dialect.is_async and not self._is_counted else None
         self.reset()
 
     def reset(self) -> None:
@@ -79,8 +94,8 @@ class Mark:
     def has_written(self) -> bool | None:
         """Returns whether the connection has uncommitted writes from after the mark. Returns None if the database
         does not answer, because the transaction has failed or the connection is lost."""
-        if self._is_out_of_reach():
-            return self.evidence > Evidence.ONLY_READS
+        if self._loop is not None and not in_greenlet():
+            return self._ask_on_loop(self._loop)
         if self._ask is not None:
             return self._ask()
         changes = self._count_changes()
@@ -106,9 +121,14 @@ class Mark:
         """How many statements have failed since the mark."""
         return self._tally.errors - self._errors
 
-    def _is_out_of_reach(self) -> bool:
-        dialect = self.connection.dialect
-        return dialect.is_async and dialect.name == "postgresql" and not in_greenlet()
+    def _ask_on_loop(self, loop: asyncio.AbstractEventLoop) -> bool | None:
+        """Asks an async connection from blocking code. If its loop cannot run meanwhile, the evidence decides."""
+        if loop.is_running() and loop is not asyncio._get_running_loop():
+            answer = asyncio.run_coroutine_threadsafe(run_in_greenlet(self.has_written), loop)
+            with suppress(TimeoutError):
+                return answer.result(LOOP_TIMEOUT)
+            answer.cancel()
+        return self.evidence > Evidence.ONLY_READS
 
     def _count_changes(self) -> int | None:
         """Returns a number that changes when the transaction writes, or None if the database does not answer."""
@@ -119,7 +139,7 @@ class Mark:
             drivers: Any = connection.connection.driver_connection
             if connection.dialect.name == "sqlite":
                 return int(drivers.total_changes) - self._tally.bookkeeping_rows
-            if connection.dialect.name != "postgresql" or is_in_transaction(drivers) is None:
+            if self._is_counted or is_in_transaction(drivers) is None:
                 return self._tally.changes
             if drivers.is_closed() if hasattr(drivers, "is_closed") else drivers.closed:
                 return None
@@ -149,27 +169,45 @@ class Writes:
         self.has_added = False
         self.has_events = False
         """Whether events are written. In a test the database does not know that, because the fixture keeps them."""
-        self.has_failed_flush = False
-        self._interrupted: list[Mark] = []
+        self.is_rolled_back = False
+        """Whether the database has rolled back, as after a failed flush, while the session's transaction goes on."""
+        self.began = -1
+        """The moment at which the transaction began."""
+        self._paused: list[Mark] = []  # those of other sessions on the same connection, which had not written
+        self._written_before: dict[weakref.ref[SessionTransaction], list[Mark]] = {}
 
     def begin(self, mark: Mark) -> None:
         """Adds a connection. In tests several sessions share one, and none must be taken for the others' writes."""
         others = mark._tally.marks
-        self._interrupted += [each for each in others if each._ask is None and each.has_written() is False]
+        self._paused += [each for each in others if each._ask is None and each.has_written() is False]
         others.add(mark)
         self.marks.append(mark)
+
+    def begin_savepoint(self, savepoint: SessionTransaction) -> None:
+        before = {each: its for each, its in self._written_before.items() if each() is not None}
+        self._written_before = {**before, weakref.ref(savepoint): [*filter(Mark.has_written, self._counted())]}
+
+    def undo_savepoint(self, savepoint: SessionTransaction) -> None:
+        """Forgets the writes of a savepoint that is rolled back. A counter goes on counting them."""
+        written = self._written_before.get(weakref.ref(savepoint), self.marks)
+        for mark in self._counted():
+            if mark not in written:
+                mark.reset()
+
+    def _counted(self) -> list[Mark]:
+        return [mark for mark in self.marks if mark._is_counted and mark._ask is None]
 
     def end(self) -> None:
         for mark in self.marks:
             mark._tally.marks.discard(mark)
-        for mark in self._interrupted:
+        for mark in self._paused:
             mark.reset()
-        self.marks, self._interrupted = [], []
-        self.has_added = self.has_events = self.has_failed_flush = False
+        self.marks, self._paused = [], []
+        self.has_added = self.has_events = self.is_rolled_back = False
 
     def exist(self) -> bool | None:
         """Returns whether a commit would store anything. Returns None if the transaction has failed or is lost."""
-        if self.has_failed_flush:
+        if self.is_rolled_back:
             return None
         if self._are_pending():
             return True
@@ -181,16 +219,21 @@ class Writes:
 
     @property
     def evidence(self) -> Evidence:
-        if self.has_failed_flush or self.has_events or self._are_pending():
+        if self.has_added or self.has_events or self._are_pending():
             return Evidence.WRITES
         return max((mark.evidence for mark in self.marks), default=Evidence.ONLY_READS)
 
     @property
     def errors(self) -> int:
         """How many failures of this transaction the application has seen."""
-        return self.has_failed_flush + sum(mark.errors for mark in self.marks)
+        return sum(mark.errors for mark in self.marks)
 
-    def are_announced(self) -> bool:
+    @property
+    def latest_statement(self) -> int:
+        """The moment of the latest statement on the session's connections, or -1."""
+        return max((mark._tally.latest for mark in self.marks), default=-1)
+
+    def is_explicit(self) -> bool:
         """Returns whether the application has begun the transaction explicitly."""
         session = self._session()
         transaction = None if session is None else session.get_nested_transaction() or session.get_transaction()
@@ -239,6 +282,7 @@ def _executed(connection: Connection, cursor: Any, statement: str, values: Any, 
             return
         evidence = Evidence.WRITES if rows else evidence
     tally.statements[evidence] += 1
+    tally.latest = next(moments)
     tally.changes += evidence is Evidence.WRITES
 
 
