@@ -42,6 +42,7 @@ SOAKS = {
 }
 BENCHES = {
     "jobs": "compares real jobs with a plain loop and other systems (rows: orm, waiting, size, sqlalchemy)",
+    "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
     "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",
     "sqlite": "compares the SQLite broker with plain sqlite3 and Huey",
     "rabbitmq": "compares with a C client and other Python systems (rows: drains, peers, work, publish, latency)",

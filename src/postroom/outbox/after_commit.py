@@ -143,6 +143,8 @@ def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
 def is_in_transaction(connection: Any) -> bool | None:
     """Returns whether a driver's connection is in a transaction, or None if the driver does not tell. It sends
     nothing, and a closed connection is in none."""
+    if (pgconn := getattr(connection, "pgconn", None)) is not None:  # psycopg 3, whose ``info`` is slower
+        return bool(not connection.closed and pgconn.transaction_status != IDLE)
     if hasattr(connection, "in_transaction"):  # SQLite
         return bool(connection.in_transaction)
     if hasattr(getattr(connection, "info", None), "transaction_status"):

@@ -4,7 +4,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 
 from postroom.brokers.transactions import ConnectionTarget, Execute
@@ -196,7 +196,7 @@ def _of_sqlalchemy(given: Any) -> Transaction | None:
         # This goes through SQLAlchemy, so that it knows of the transaction that begins here, and commits it. Its
         # named parameters work with every driver.
         named = {f"value{number}": value for number, value in enumerate(values)}
-        text = sys.modules["sqlalchemy"].text(statement % tuple(f":{name}" for name in named))
+        text = _text_of(statement, len(values))
         return int(connection.execute(text, named, execution_options={OWN_STATEMENT: "events"}).rowcount)
 
     drivers = connection.connection.driver_connection
@@ -212,3 +212,8 @@ def _of_sqlalchemy(given: Any) -> Transaction | None:
         transaction = Transaction(place, Dialect(vendor), execute, is_async=connection.dialect.is_async)
     transaction.connection, transaction.core = given, connection
     return transaction
+
+
+@lru_cache(100)
+def _text_of(statement: str, values: int) -> Any:
+    return sys.modules["sqlalchemy"].text(statement % tuple(f":value{number}" for number in range(values)))

@@ -180,7 +180,8 @@ class Binding:
     def owns(self, connection: Engine | Connection) -> bool:
         """Returns whether an engine or a connection belongs to the bound database."""
         # The copies that ``execution_options`` makes share their pool.
-        return any(connection.engine.pool is engine.pool for engine in self._engines())
+        pool = connection.engine.pool
+        return any(pool is engine.pool for engine in self._engines())
 
     def bind_in(self, session: Session) -> Engine | Connection | None:
         """Returns the connection or engine by which a session reaches the bound database, or None. That is the one
@@ -198,17 +199,17 @@ class Binding:
             if not isinstance(engine.pool, StaticPool | SingletonThreadPool):
                 engine.dispose(close=close and not engine.dialect.is_async)
 
-    def _engines(self) -> list[Engine]:
-        """Returns the engines that exist so far, and of an async one its blocking facade."""
-        engines = list(self._derived.values())
-        for find in (lambda: self.engine, lambda: self.async_engine):
+    def _engines(self) -> Iterator[Engine]:
+        """Yields the engines that exist so far, and of an async one its blocking facade."""
+        for source in (self._sync, self._async):
+            if source is None:
+                continue
             try:
-                engine = find()
+                bind = self._blocking_bind() if source is self._sync else _bind_of(source)
             except SettingsError:
                 continue
-            if engine is not None:
-                engines.append(engine if isinstance(engine, Engine) else engine.sync_engine)
-        return engines
+            yield getattr(bind, "sync_engine", None) or bind.engine
+        yield from list(self._derived.values())
 
     def _blocking_bind(self) -> Any:
         if self.flask_db is None:

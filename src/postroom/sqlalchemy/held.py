@@ -101,7 +101,8 @@ def _add(use: Use, held: Held) -> None:
     if use not in _watched:
         _watched.add(use)
         weakref.finalize(session, _when_collected, use).atexit = False
-    if use.committer == sessions.caller() and session.is_active:
+    is_committing = use.committer is not None and use.committer == sessions.caller()
+    if is_committing and session.is_active and _has_place(session, held.binding):
         _write(session, use)  # the commit has run a listener that publishes
 
 
@@ -133,20 +134,21 @@ def _events_of(use: Use) -> list[Held]:
 
 def before_commit(session: Session, use: Use) -> None:
     """Writes what the session holds."""
-    if (events := _events_of(use)) and events[0].binding.bind_in(session) is None:
+    if (events := _events_of(use)) and not _has_place(session, events[0].binding):
         session.flush()  # a session that routes its statements shows only now whether it writes to the bound database
+        if not _has_place(session, events[0].binding):
+            return
     _write(session, use)
 
 
+def _has_place(session: Session, binding: Binding) -> bool:
+    """Returns whether events can be written into the session's transaction. If not, they stay held, and
+    ``committed`` publishes them. No relay could read the outbox of a database in memory."""
+    return current().test_relay is not None or (binding.bind_in(session) is not None and not binding.is_in_memory)
+
+
 def _write(session: Session, use: Use) -> None:
-    """Writes the events that are not written yet. If they have no place in this transaction, they stay held, and
-    ``committed`` publishes them."""
-    unwritten = next((each for each in _events_of(use) if each.written_in is None), None)
-    if unwritten is None:
-        return
-    binding = unwritten.binding
-    # No relay could read the outbox of a database in memory.
-    if current().test_relay is not None or not (binding.is_in_memory or binding.bind_in(session) is None):
+    if any(each.written_in is None for each in _events_of(use)):
         join(session, partial(write_into, use=use))
 
 
@@ -191,7 +193,7 @@ def before_response(use: Use) -> Publish:
     """Publishes the events that depend on no write, and writes the others into their transaction. Raises
     PostroomError or the database's error if an event cannot be stored."""
     publish = _release_for_client(use)
-    if (session := use.session()) is not None and (holding := _held.get(use)) and _can_store_early(holding):
+    if (session := use.session()) is not None and (holding := _held.get(use)) and _can_store_early(session, holding):
         _write(session, use)
     return publish
 
@@ -219,9 +221,9 @@ def _release_for_client(use: Use) -> Publish:
     return _release(use, [each for each in depends if not depends[each]])
 
 
-def _can_store_early(holding: _Holding) -> bool:
+def _can_store_early(session: Session, holding: _Holding) -> bool:
     writes = holding.writes
-    if writes.is_rolled_back:
+    if writes.is_rolled_back or not _has_place(session, holding.events[0].binding):
         return False
     if holding.events[0].binding.url.get_backend_name() == "sqlite":
         # The first write would lock the whole file against the background tasks, until the session ends.

@@ -322,7 +322,7 @@ def note(session: Session) -> Use:
     """Records that the session is used in this context."""
     use = use_of(session)
     use.touch()
-    if _list(use) and use.user.is_pooled:
+    if _list(use, use.user.task) and use.user.is_pooled:
         if (its_scope := scope.get()) is not None:
             its_scope.shared = [*(each for each in its_scope.shared if each.is_open and each is not use), use]
         elif unbound_app.is_entering_dependency():
@@ -334,12 +334,12 @@ def adopt(is_meant: Callable[[_Task | None, Use], bool], others: Sequence[Use] =
     """Lets this task join ``others``, and the inherited sessions that ``is_meant`` selects by their task."""
     for use in [*(entry.use for entry in _entries.get() if is_meant(entry.task, entry.use)), *others]:
         if use.is_open:
-            _list(use)
+            _list(use, _task())
 
 
-def _list(use: Use) -> bool:
+def _list(use: Use, task: _Task | None) -> bool:
     """Adds a session to those of this task. Returns False if it is among them already."""
-    task, entries = _task(), _entries.get()
+    entries = _entries.get()
     for entry in entries:
         if entry.use is use and entry.task == task:
             return False
@@ -354,9 +354,16 @@ def forget_inherited() -> None:
 
 def caller() -> Caller:
     task = _task()
-    # Starlette runs blocking endpoints and dependencies on the threads of anyio.
-    is_pooled = task is None and type(threading.current_thread()).__module__.startswith("anyio.")
-    return Caller(threading.get_ident(), task, _sender.get(), is_pooled)
+    return Caller(threading.get_ident(), task, _sender.get(), task is None and _thread.is_pooled)
+
+
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        # Starlette runs blocking endpoints and dependencies on the threads of anyio.
+        self.is_pooled = type(threading.current_thread()).__module__.startswith("anyio.")
+
+
+_thread: Final = _Thread()
 
 
 def _task() -> _Task | None:

@@ -12,7 +12,7 @@ from postroom.outbox.after_commit import wake_now
 
 from . import event_sessions, held, internals
 from .blocking import call_blocking
-from .sessions import caller, known_use, note, scope
+from .sessions import known_use, note, scope
 from .shared_transaction import Guest
 from .writes import Evidence, Mark, count_statements, moments, writes_of
 
@@ -69,7 +69,7 @@ def _close(session: Session, close: Callable[[], None]) -> None:
     use.is_open, session.info[_CLOSING] = use.managed, use
     try:
         try:
-            use.discards += writes_of(session).evidence > Evidence.ONLY_READS
+            use.discards += session.in_transaction() and writes_of(session).evidence > Evidence.ONLY_READS
             publish = held.closed(use, error)
         except BaseException:  # the task was cancelled while it asked the database
             publish = held.closed(use, error, may_ask=False)
@@ -112,7 +112,7 @@ def _executes(state: ORMExecuteState) -> None:
 def _before_commit(session: Session) -> None:
     if not session.in_nested_transaction():
         use = note(session)  # ``async_sessionmaker.begin`` commits, and so calls listeners, in a task of its own
-        use.committer = caller()
+        use.committer = use.user
         held.before_commit(session, use)
 
 

@@ -139,12 +139,12 @@ class Mark:
             drivers: Any = connection.connection.driver_connection
             if connection.dialect.name == "sqlite":
                 return int(drivers.total_changes) - self._tally.bookkeeping_rows
-            if self._is_counted or is_in_transaction(drivers) is None:
+            if self._is_counted or (is_begun := is_in_transaction(drivers)) is None:
                 return self._tally.changes
             if drivers.is_closed() if hasattr(drivers, "is_closed") else drivers.closed:
                 return None
             # A query would begin the transaction, and the application could no longer set its isolation level.
-            return _scalar(connection, _CHANGES) if is_in_transaction(drivers) and _scalar(connection, _HAS_ID) else 0
+            return _scalar(connection, _CHANGES) if is_begun and _scalar(connection, _HAS_ID) else 0
         except Exception:  # noqa: BLE001 - the errors of the drivers have no common class
             return None
 
