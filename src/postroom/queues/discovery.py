@@ -8,6 +8,7 @@ import re
 from types import ModuleType
 from typing import Any, Final
 
+from postroom.annotations import signature
 from postroom.errors import DeclarationError, did_you_mean
 from postroom.runtime.runtime import current
 from postroom.settings import CELERY_PREFIX, DJANGO
@@ -91,7 +92,7 @@ def _application(module: ModuleType, target: str) -> object:
         return found
     arguments, keywords = _arguments(target) if parenthesis else ([], {})
     try:
-        inspect.signature(found).bind(*arguments, **keywords)
+        signature(found).bind(*arguments, **keywords)
     except TypeError as error:
         raise DeclarationError(f"{module.__name__}:{target} cannot be called as a factory: {error}") from None
     return found(*arguments, **keywords)

@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from postroom.annotations import signature
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 
@@ -125,7 +126,7 @@ def lifespan(source: Callable[..., Any], /, *, timeout: float = START_TIMEOUT) -
 
 def _takes(function: Any, arguments: int) -> bool:
     try:
-        inspect.signature(function).bind(*[None] * arguments)
+        signature(function).bind(*[None] * arguments)
     except (TypeError, ValueError):
         return False
     return True

@@ -9,10 +9,11 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from pkgutil import resolve_name
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, get_type_hints
+from typing import Any, Final
 
 import msgspec
 
+from postroom.annotations import signature, type_hint
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import project
 from postroom.queues.signals import NeedsNewerCode
@@ -20,6 +21,7 @@ from postroom.queues.signals import NeedsNewerCode
 from .values import ANY, UncheckedType, ValueType, encoded, restored
 
 LAMBDA: Final = "<lambda>"
+_MISSING: Final = object()
 
 
 def name_of(function: Callable[..., Any]) -> str:
@@ -145,11 +147,11 @@ def is_async(function: Callable[..., Any]) -> bool:
 def _type(function: Callable[..., Any], name: str) -> ValueType:
     """Returns the type of a parameter, or that of the result if ``name`` is ``return``."""
     try:
-        hints = get_type_hints(function)
+        hint = type_hint(function, name, _MISSING)
     except NameError as error:
         raise DeclarationError(f"the annotations of {name_of(function)} cannot be read: {error}") from error
     try:
-        return ValueType(hints[name]) if name in hints else ANY
+        return ANY if hint is _MISSING else ValueType(hint)
     except DeclarationError as error:
         what = "result" if name == "return" else f"parameter {name!r}"
         raise DeclarationError(f"the {what} of step {name_of(function)}: {error}") from error
@@ -183,12 +185,12 @@ def typed(
 ) -> inspect.BoundArguments:
     """Converts JSON arguments to the types in the function's annotations, or else to those in their ``shape``. Raises
     TypeError if they do not fit its signature, and BadBody if they do not fit the types."""
-    signature = inspect.signature(function)
+    declared = signature(function)
     if shape is not msgspec.UNSET:
         args, kwargs = restored([args, kwargs], shape)
-    bound = signature.bind(*args, **kwargs)
+    bound = declared.bind(*args, **kwargs)
     for name, value in bound.arguments.items():
-        if signature.parameters[name].kind not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD):
+        if declared.parameters[name].kind not in (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD):
             its = _type(function, name)
             bound.arguments[name] = value if its is ANY else its.decode(*ANY.encode(value, sys.maxsize))
     return bound

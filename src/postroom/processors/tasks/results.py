@@ -1,6 +1,5 @@
 """Between Django's ``TaskResult`` and its row."""
 
-import inspect
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
@@ -12,6 +11,8 @@ from django.core.exceptions import SuspiciousOperation
 from django.db import connections, router
 from django.utils import timezone
 from django.utils.module_loading import import_string
+
+from postroom.annotations import signature
 
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult
@@ -30,7 +31,7 @@ _FIRST_START = (
     f" AND status = 'READY' AND started_at IS NULL RETURNING enqueued_at, {_NO_WAIT}"
 )
 
-_signature = lru_cache(1024)(inspect.signature)
+_signature = lru_cache(1024)(signature)
 
 
 def task_at(path: str) -> Any:

@@ -1,0 +1,72 @@
+"""Reads the signatures and annotations of an application's functions and classes.
+
+An annotation may name something that is imported only for type checkers: in a string, or since Python 3.14 without
+quotes. ``inspect.signature`` and ``typing.get_type_hints`` evaluate all annotations of a function, and fail on such a
+name. The functions here evaluate only the annotation that is asked for.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, ForwardRef, get_args, get_type_hints
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+        """Returns the function's parameters. Read their types with ``type_hint``."""
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+
+    def _written(function: object) -> dict[str, Any]:
+        return get_annotations(function, format=Format.FORWARDREF)
+
+else:
+
+    def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+        """Returns the function's parameters. Read their types with ``type_hint``."""
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+    def _written(function: object) -> dict[str, Any]:
+        return getattr(function, "__annotations__", None) or {}
+
+
+def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, include_extras: bool = False) -> Any:
+    """Returns the type of one parameter, or that of the result if ``name`` is ``return``. Returns ``default`` if it
+    has no annotation. ``include_extras`` keeps ``Annotated``. Raises NameError if this annotation cannot be read."""
+    if isinstance(function, type):
+        return default if name == "return" else get_type_hints(function, None, None, include_extras).get(name, default)
+    written = _written(function)
+    if name not in written or getattr(function, "__no_type_check__", False):
+        return default
+    hint = _evaluated(written[name], function)
+    return hint if include_extras else without_metadata(hint)
+
+
+def field_names(cls: type) -> list[str]:
+    """Returns the annotated attributes of a class and its bases, or an empty list if their types cannot be read."""
+    try:
+        return list(get_type_hints(cls))
+    except NameError:
+        return []
+
+
+def without_metadata(hint: Any) -> Any:
+    """Returns a type without its ``Annotated``, at any depth."""
+    return get_type_hints(SimpleNamespace(__annotations__={"hint": hint}))["hint"]
+
+
+def _evaluated(annotation: Any, function: Callable[..., Any]) -> Any:
+    """Evaluates an annotation with the names that the function sees. Raises NameError."""
+    type_params = getattr(function, "__type_params__", ())
+    only = SimpleNamespace(__annotations__={"hint": annotation}, __wrapped__=function, __type_params__=type_params)
+    hint = get_type_hints(only, include_extras=True)["hint"]
+    # Python 3.14 leaves an unknown name in the metadata of ``Annotated``, where a constraint would be ignored.
+    pending = [hint]
+    while pending:
+        part = pending.pop()
+        pending += get_args(part)
+        for metadata in getattr(part, "__metadata__", ()):
+            if isinstance(metadata, ForwardRef):
+                _evaluated(metadata, function)
+    return hint
