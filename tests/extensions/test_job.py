@@ -9,10 +9,21 @@ from pathlib import Path
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
+import fastapi
 import pydantic
 import pytest
 
-from postroom import Queue, Run, assign_queue, current_event, event_status, flow, job, queue_json_publish
+from postroom import (
+    Queue,
+    Run,
+    assign_queue,
+    cancel_event,
+    current_event,
+    event_status,
+    flow,
+    job,
+    queue_json_publish,
+)
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.job import JobOptions, PublishOptions
 
@@ -151,7 +162,7 @@ def test_all_options_of_the_underlying_functions_are_known():
 
     assert set(PublishOptions.__annotations__) == options(queue_json_publish)
     of_batches = {"batch_size", "batch_seconds"}
-    assert set(JobOptions.__annotations__) == (options(Queue.__init__) | options(assign_queue)) - of_batches
+    assert set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches
 
 
 def test_a_scheduled_job_runs_for_a_tick_and_can_be_enqueued(postroom):
@@ -217,9 +228,82 @@ def test_two_jobs_with_one_name_are_refused_with_both_places():
         def other(): ...
 
 
-def test_a_job_is_not_taken_for_its_queue(postroom):
+def test_a_job_stands_for_its_queue(postroom):
     @job
     def welcome(user_id: int) -> None: ...
 
-    with pytest.raises(UnknownQueue, match="the job 'welcome' is no queue: give its attribute queue"):
-        postroom.published(welcome)
+    event_id = welcome.enqueue(7)
+    assert postroom.published(welcome) == [{"user_id": 7}]
+    assert event_status(welcome, event_id).state == "ready"
+    assert cancel_event(welcome, event_id) is True
+    with pytest.raises(UnknownQueue, match="is no queue: give a job, a Queue, or the name of one"):
+        event_status(print, event_id)
+
+
+def test_many_calls_are_enqueued_in_order(postroom):
+    calls = []
+
+    @job
+    def invite(user_id: int, language: str = "en") -> None:
+        calls.append((user_id, language))
+
+    ids = invite.enqueue_many([{"user_id": 1}, (2, "de"), {"language": "fr", "user_id": 3}])
+    ids += asyncio.run(invite.with_options(delay=60).aenqueue_many((each,) for each in (4, 5)))
+    postroom.drain()
+    assert len(set(ids)) == 5
+    assert calls == [(1, "en"), (2, "de"), (3, "fr"), (4, "en"), (5, "en")]
+
+
+@pytest.mark.parametrize(("calls", "said"), [
+    ([(1,), 2], r'a dict or a tuple of arguments, as in \[{"user_id": …}\], and this is of type int'),
+    ({"user_id": 1}, "takes a list of calls"),
+    ([(1,), {"user": 2}], "takes \\(user_id\\): missing a required argument"),
+    ([(1,), (2, 3)], "too many positional arguments"),
+    ([(1,), ("2",)], "does not match"),
+])  # fmt: skip
+def test_one_wrong_call_refuses_them_all(postroom, calls, said):
+    @job
+    def invite(user_id: int) -> None: ...
+
+    with pytest.raises(WrongPayload, match=said):
+        invite.enqueue_many(calls)
+    assert postroom.published(invite) == []
+
+
+def test_a_marker_is_never_an_argument(postroom):
+    got = []
+
+    @job(max_attempts=5)
+    def export(report: int, user=fastapi.Depends(dict), page: int = fastapi.Query(1)) -> None:  # noqa: B008
+        got.append((user, page))
+
+    for call in (
+        lambda: export.enqueue(1, page=2),
+        lambda: export.enqueue(1, "ada"),
+        lambda: export.enqueue(1, fastapi.Depends(), 2),
+        lambda: export.enqueue_many([{"report": 1, "page": 2}]),
+        lambda: export.enqueue_many([{"report": 1, "page": 2, "user": fastapi.Depends()}]),
+    ):
+        with pytest.raises(WrongPayload, match=r"would get (Depends|Query)\(…\) itself as its argument"):
+            call()
+    export.enqueue(1, "ada", 2)
+    queue_json_publish("export", {"report": 1})  # as an earlier version has stored it
+    assert postroom.drain(raises=False).done == 1
+    assert got == [("ada", 2)]
+
+    with pytest.raises(DeclarationError, match="open a session or a client inside the job"):
+
+        @job
+        def with_session(session: Annotated[Connection, fastapi.Depends(dict)]) -> None: ...
+
+
+def test_the_spellings_of_other_libraries_lead_to_ours():
+    @job
+    def welcome(user_id: int) -> None: ...
+
+    with pytest.raises(AttributeError, match=r"write welcome.enqueue\(…\)"):
+        welcome.delay(7)
+    with pytest.raises(PostroomError, match="did you mean 'delay'"):
+        welcome.with_options(countdown=5)
+    with pytest.raises(DeclarationError, match="did you mean 'max_attempts'"):
+        job(retries=3)(lambda: None)

@@ -16,6 +16,7 @@ from postroom.policy.verdict import FailureKind
 from postroom.printable import safe_record
 from postroom.queues.assign import Assignment, WorkerKind
 from postroom.queues.class_attributes import name_instance
+from postroom.queues.queue import Queue
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.extensions import entered
@@ -55,8 +56,7 @@ class QueueRunner:
         self.stopping = Event()
         """Set when the process waits for the running events so that it can exit."""
         self.is_stopping = self.stopping.is_set
-        self._retry_rules = assignment.retry_rules
-        self._decode = assignment.queue.codec.decode
+        self._assignment = assignment
         self._worker: Any = None
         consume: Callable[[Any], Any] = assignment.target
         self.context = copy_context()
@@ -123,9 +123,13 @@ class QueueRunner:
         """Returns the outcome of an event that has raised ``error``, after the extensions have seen it."""
         attempt = running.get()
         own = attempt if attempt is not None and attempt.messages[0] is item else None
-        failed = failure(self.name, item.place, error, seconds, self._retry_rules, bool(own and own.checkpointed))
+        its = self._assignment.for_event(item.headers)
+        failed = failure(self.name, item.place, error, seconds, its.retry_rules, bool(own and own.checkpointed))
         if own is not None and failed.kind is FailureKind.FAILED:
             failed.max_attempts = failed.max_attempts or own.max_attempts
+        if its.queue.job and failed.kind is FailureKind.FAILED:
+            failed.max_attempts = failed.max_attempts or its.queue.max_attempts
+            failed.backoff = its.queue.backoff if failed.backoff is None else failed.backoff
         for extension in self._select(Extension.on_failure, item.headers):
             extension.on_failure(self.name, item, error, failed)
         return failed
@@ -167,24 +171,21 @@ class QueueRunner:
     def decode(self, body: bytes, headers: Headers) -> Any:
         """Returns the payload, upgraded if it has an older version. Raises Undecodable."""
         version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
+        queue = self._queue_of_job(headers) if self._assignment.jobs else self.queue
+        if version > queue.version:  # even if it can be decoded, it may have a new field or another meaning
+            known = f"its payload has version {version}, and this worker knows version {queue.version}"
+            raise Undecodable(known, FailureKind.NEWER)
         try:
-            if version < self.queue.version:
-                return self._upgraded(body, version)
-            return self._decode(body)
+            return _upgraded(queue, body, version) if version < queue.version else queue.codec.decode(body)
         except BadBody as error:
-            if version > self.queue.version:
-                known = f"its payload has version {version}, and this worker knows version {self.queue.version}"
-                raise Undecodable(f"{known}: {error}", FailureKind.NEWER) from error
             raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
 
-    def _upgraded(self, body: bytes, version: int) -> Any:
-        assert self.queue.upgrade is not None
-        data = parse(body)
-        try:
-            data = self.queue.upgrade(data, version)
-        except Exception as error:
-            raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
-        return self.queue.codec.convert(data)
+    def _queue_of_job(self, headers: Headers) -> Queue[Any]:
+        if not (name := h.name_of(headers)):
+            raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
+        if (job := self._assignment.jobs.get(name)) is None:
+            raise Undecodable(f"this worker does not know the job {name!r}", FailureKind.NEWER)
+        return job.queue
 
     def stop(self) -> None:
         if self._worker is not None:
@@ -203,6 +204,16 @@ class QueueRunner:
                 return await returned if inspect.isawaitable(returned) else returned
 
         return current_loop.get().call(call_on_loop, self.context) if self._starts_on_loop else self.context.run(call)
+
+
+def _upgraded(queue: Queue[Any], body: bytes, version: int) -> Any:
+    assert queue.upgrade is not None
+    data = parse(body)
+    try:
+        data = queue.upgrade(data, version)
+    except Exception as error:
+        raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
+    return queue.codec.convert(data)
 
 
 def around_start() -> AbstractContextManager[object]:

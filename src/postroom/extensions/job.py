@@ -1,34 +1,24 @@
 """The decorator ``@job``, which declares a queue for the arguments of a function, and the function as its worker."""
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
-from datetime import datetime, timedelta
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
-from typing import (
-    Any,
-    Generic,
-    NotRequired,
-    ParamSpec,
-    Protocol,
-    TypedDict,
-    TypeVar,
-    Unpack,
-    get_args,
-    get_type_hints,
-    overload,
-)
+from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, get_type_hints, overload
 
-from postroom.errors import DeclarationError, PostroomError, WrongPayload, did_you_mean
-from postroom.publish.at_call import coroutine_function, in_callers_transaction
-from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
+from postroom.errors import DeclarationError
 from postroom.queues.assign import assign_queue
 from postroom.queues.declaring import here, name_after, refuse
 from postroom.queues.queue import Queue, QueueOptions
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.schedule_times import Missed, Schedule
+from postroom.queues.signals import Bury
 from postroom.wire.decodable import trouble
-from postroom.wire.message import Header
+
+from .enqueuer import Enqueuer, PublishOptions, check_names
+from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker
+from .shared_queue import add_job
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -38,6 +28,7 @@ R_co = TypeVar("R_co", covariant=True)
 class JobOptions(QueueOptions[dict[str, Any]], total=False):
     """The options of ``Queue``, and those of ``assign_queue`` that apply to a function."""
 
+    queue: Queue[Any] | str | None
     timeout: float | None
     concurrency: int | None
     processes: int | None
@@ -55,69 +46,6 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     retry_rules: Mapping[type[Exception], RetryRule] | None
 
 
-class PublishOptions(TypedDict, total=False):
-    """The options of ``queue_json_publish``."""
-
-    delay: float | timedelta
-    at: datetime | None
-    expires: float | timedelta | None
-    urgent: bool
-    timeout: float | timedelta | None
-    hard_timeout: float | timedelta | None
-    event_id: str | None
-    name: str | None
-    headers: Mapping[str, Header] | None
-    outbox: bool
-    using: str | None
-    connection: Any
-
-
-class Enqueuer(Generic[P]):
-    """Publishes calls of a job, with certain options of ``queue_json_publish``."""
-
-    def __init__(self, queue: Queue[Any], signature: inspect.Signature, options: Mapping[str, Any]) -> None:
-        self._queue = queue
-        self._signature = signature
-        self._options = options
-
-    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Publishes a call of the job, and returns the event's id. Raises the errors of ``queue_json_publish``."""
-        if self._options.get("connection") is None:
-            refuse_async(f"{self._queue.name}.enqueue", "aenqueue", None)
-        return queue_json_publish(self._queue, self._payload(args, kwargs), **self._options)
-
-    @coroutine_function
-    def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
-        """Publishes like ``enqueue``, from async code."""
-        name = f"{self._queue.name}.aenqueue"
-        return in_callers_transaction(partial(self._aenqueue, args, kwargs), self._options, name)
-
-    async def _aenqueue(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-        options = dict(self._options)
-        if options.pop("using", None) is not None:
-            raise PostroomError(
-                f"job {self._queue.name!r}: aenqueue cannot join a transaction of Django, so it takes no using=; "
-                "leave that out, or call enqueue through sync_to_async"
-            )
-        return await aqueue_json_publish(self._queue, self._payload(args, kwargs), **options)
-
-    def with_options(self, **options: Unpack[PublishOptions]) -> "Enqueuer[P]":
-        """Returns an object whose ``enqueue`` and ``aenqueue`` pass these options to the publish."""
-        _check_names(f"job {self._queue.name!r}: with_options", options, PublishOptions, PostroomError)
-        return Enqueuer(self._queue, self._signature, {**self._options, **options})
-
-    def _payload(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        try:
-            call = self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            names = ", ".join(self._signature.parameters)
-            hint = "; give options of the publish to with_options" if _are_options(kwargs, self._signature) else ""
-            raise WrongPayload(f"job {self._queue.name!r} takes ({names}): {error}{hint}") from None
-        if self._queue.has_keys:  # the key may be an argument that has a default
-            call.apply_defaults()
-        return dict(call.arguments)
-
-
 class Job(Protocol[P, R_co]):
     """A function that is decorated with ``@job``. Calling it runs it at once, in this process."""
 
@@ -127,6 +55,8 @@ class Job(Protocol[P, R_co]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    def enqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
+    async def aenqueue_many(self, calls: Iterable[Mapping[str, Any] | tuple[Any, ...]], /) -> list[str]: ...
     def with_options(self, **options: Unpack[PublishOptions]) -> Enqueuer[P]: ...
 
 
@@ -144,7 +74,13 @@ def job(name: Any = None, **options: Any) -> Any:
 
     This declares a ``Queue`` whose payload is a JSON object of the arguments, validated against their annotations,
     and assigns the function to it. ``name`` is the queue's name, by default that of the function. The options are
-    those of ``Queue`` and ``assign_queue``. Raises DeclarationError.
+    those of ``Queue`` and ``assign_queue``.
+
+    With ``queue``, which is a ``Queue`` or a name, the job shares that queue with others instead, and ``name`` is its
+    name there. They share the queue's limits and their ``concurrency``. Each keeps its own time limit, retries,
+    version, ``once`` and ``keep_results``.
+
+    Raises DeclarationError.
     """
     if callable(name):
         return _declare(None, options, name)
@@ -154,19 +90,28 @@ def job(name: Any = None, **options: Any) -> Any:
 def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
     try:
         signature = _signature(name, options, function)
+        name = function.__name__ if name is None else name
         payload = Any if options.get("every") is not None else _payload_type(function, signature)
+        own, worker = (
+            {option: value for option, value in options.items() if option != "queue"},
+            _worker(function, signature),
+        )
+        if (shared := options.get("queue")) is None:
+            queue = _own_queue(name, payload, worker, own)
+        else:
+            queue = add_job(shared, name, payload, worker, own)
     except DeclarationError as error:
         refuse(error, here())
         return function
-    of_queue = {option: value for option, value in options.items() if option in QueueOptions.__annotations__}
-    of_worker = {option: value for option, value in options.items() if option not in of_queue}
-    queue: Queue[Any] = Queue(function.__name__ if name is None else name, payload, **of_queue)
-    assign_queue(queue, **of_worker)(_worker(function, signature))
-    enqueuer: Enqueuer[...] = Enqueuer(queue, signature, {})
-    # The job remains a function, so that it can be inspected, patched and used as the step of a flow like any other.
-    function.queue, function.with_options = queue, enqueuer.with_options
-    function.enqueue, function.aenqueue = enqueuer.enqueue, enqueuer.aenqueue
+    Enqueuer(queue, Arguments(name, signature, queue.has_keys), {}).attach(function)
     return function
+
+
+def _own_queue(name: str, payload: Any, worker: Callable[[Any], Any], options: dict[str, Any]) -> Queue[Any]:
+    of_queue = {option: value for option, value in options.items() if option in QueueOptions.__optional_keys__}
+    queue: Queue[Any] = Queue(name, payload, **of_queue)
+    assign_queue(queue, **{option: value for option, value in options.items() if option not in of_queue})(worker)
+    return queue
 
 
 def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspect.Signature:
@@ -175,10 +120,12 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
         raise DeclarationError(f"{function!r} cannot be a job: write @job above a function")
     what = f"job {function.__qualname__}"
     if not isinstance(name, str | None):
-        raise DeclarationError(f"{what} declares its own queue: give @job a name, or use @assign_queue({name!r})")
+        raise DeclarationError(
+            f"{what} takes a name first, and was given {name!r}: to share a queue, write @job(queue=…)"
+        )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
-    _check_names(what, options, JobOptions, DeclarationError)
+    check_names(what, options, JobOptions, DeclarationError)
     signature = inspect.signature(function)
     for parameter in signature.parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -219,7 +166,13 @@ def _payload_type(function: Any, signature: inspect.Signature) -> Any:
     except TypeError as error:
         problem = str(error)
     if problem:
-        raise DeclarationError(f"the arguments of job {function.__qualname__} must be JSON, such as ids: {problem}")
+        given = [
+            part for name, its in signature.parameters.items() for part in (its.default, *get_args(annotations[name]))
+        ]
+        hint = f". {OPEN_IT_YOURSELF}" if any(map(is_marker, given)) else ""
+        raise DeclarationError(
+            f"the arguments of job {function.__qualname__} must be JSON, such as ids: {problem}{hint}"
+        )
     return payload
 
 
@@ -235,7 +188,12 @@ def _is_from_pydantic(annotation: Any) -> bool:
 
 
 def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]:
+    markers = [name for name, its in signature.parameters.items() if is_marker(its.default)]
+
     def call(payload: Any) -> Any:
+        for name in markers:  # an earlier version or another program may have published the call
+            if name not in payload:
+                raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
         return function(**payload) if signature.parameters else function()  # the payload of a schedule is a Tick
 
     async def call_async(payload: Any) -> Any:
@@ -244,12 +202,3 @@ def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]
     worker = call_async if inspect.iscoroutinefunction(function) else call
     name_after(worker, function)
     return worker
-
-
-def _check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:
-    for name in options.keys() - known.__annotations__.keys():
-        raise error(f"{what} has no option {name!r}{did_you_mean(name, list(known.__annotations__))}")
-
-
-def _are_options(kwargs: Mapping[str, Any], signature: inspect.Signature) -> bool:
-    return any(name in PublishOptions.__annotations__ and name not in signature.parameters for name in kwargs)

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
 from postroom.queues import registry
+from postroom.queues.assign import Assignment
 from postroom.queues.discovery import NAME_THE_FACTORY
 from postroom.queues.signals import Drop, Retry
 from postroom.runtime.attempt import Attempt, running
@@ -28,6 +29,7 @@ class Once(Extension):
 
     def __init__(self) -> None:
         self._inboxes: dict[str, Inbox] = {}  # of the workers that have started
+        self._assignments: dict[str, Assignment] = {}
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the application has no database for the records, or one that cannot serve an
@@ -40,18 +42,23 @@ class Once(Extension):
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
-        bridge = _bridge(queue)
+        bridge, assignment = _bridge(queue), registry.assignments()[queue]
+        self._assignments[queue] = assignment
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
         blocking: Handler = handler if bridge is None else lambda attempt: bridge.wait(handler(attempt))
 
         def run_once(attempt: Attempt) -> Any:
+            if assignment.jobs and not _is_once(assignment, attempt.messages[0]):
+                return handler(attempt)
             return inbox.recording([event.id for event in attempt.events], partial(_run_new, blocking, attempt))
 
         if bridge is None:
             return run_once
 
         async def run_once_async(attempt: Attempt) -> Any:
+            if assignment.jobs and not _is_once(assignment, attempt.messages[0]):
+                return await handler(attempt)
             return await bridge.run(partial(run_once, attempt))
 
         return run_once_async
@@ -59,6 +66,8 @@ class Once(Extension):
     def admit(self, queue: str, message: Message) -> None:
         """Refuses a request, whose second delivery would get no reply, and carries out a cancellation."""
         inbox = self._inboxes.get(queue)
+        if inbox is not None and not _is_once(self._assignments[queue], message):
+            inbox = None
         if inbox is not None and h.awaits_result(message.headers):
             raise Unsupported(
                 f"queue {queue!r} has a worker declared once=True, which returns no results for requests and flows; "
@@ -76,7 +85,7 @@ class Once(Extension):
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         """Records the event as done, so that the answer is certain on every broker."""
-        if request.running or request.connection is not None:
+        if request.running or request.connection is not None or not _is_once_for_certain(request):
             return proceed()
         inbox = _inbox(request.queue)
         inbox.start()
@@ -94,6 +103,16 @@ class Once(Extension):
             raise PostroomError(
                 f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
             ) from error
+
+
+def _is_once(assignment: Assignment, message: Message) -> bool:
+    return assignment.for_event(message.headers).options.once
+
+
+def _is_once_for_certain(request: CancelRequest) -> bool:
+    """On a shared queue only some jobs may run once, and an id does not tell to which job it belongs."""
+    jobs = registry.assignments()[request.queue].jobs
+    return all(job.options.once for name, job in jobs.items() if request.job in ("", name))
 
 
 def _inbox(queue: str) -> Inbox:

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from postroom.queues import registry
-from postroom.queues.queue import Queue
+from postroom.queues.queue import QueueLike
 from postroom.runtime.extension import CancelRequest, Extension
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers
@@ -15,9 +15,7 @@ from .at_call import joins_at_call
 from .publish import asend, headers_of, in_thread, message_of, refuse_async
 
 
-def cancel_event(
-    queue: Queue[Any] | str, event_id: str, *, running: bool = False, connection: Any = None
-) -> bool | None:
+def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
     """Cancels an event that is delayed or waits for a worker. With ``running``, it also cancels a running event:
     ``EventCancelled`` is raised in its worker, and the event is not retried.
 
@@ -37,7 +35,7 @@ def cancel_event(
     declared = registry.queue(queue)
     if not may_be_id(declared.name, event_id):
         return False
-    request = CancelRequest(declared.name, event_id, running, connection)
+    request = CancelRequest(declared.name, event_id, running, connection, declared.job)
     assignment = registry.assignment(declared.name)
     names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
     cancel: Callable[[], bool | None] = partial(_cancel, request)
@@ -50,7 +48,7 @@ def cancel_event(
 
 @joins_at_call
 async def acancel_event(
-    queue: Queue[Any] | str, event_id: str, *, running: bool = False, connection: Any = None
+    queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None
 ) -> bool | None:
     """Cancels like ``cancel_event``, with the connections of ``aqueue_json_publish``."""
     return await in_thread(lambda its: cancel_event(queue, event_id, running=running, connection=its), connection)
@@ -67,7 +65,7 @@ def _cancel(request: CancelRequest) -> bool | None:
     return (current().database or broker()).cancel(queue, event_id, running)
 
 
-async def apublish_cancellation(queue: Queue[Any] | str, payload: Any, event_id: str) -> None:
+async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
     requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
     declared = registry.queue(queue)

@@ -254,7 +254,7 @@ def headers_of(
         fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
     if timeout is not None or hard_timeout is not None:
         fresh |= _time_limits(queue, timeout, hard_timeout)
-    if event_name is not None:
+    if event_name is not None or queue.job or queue.is_shared:
         fresh[h.NAME] = _name(queue, event_name)
     if not headers:
         return fresh
@@ -272,7 +272,13 @@ def headers_of(
     return fresh
 
 
-def _name(queue: Queue[Any], name: str) -> str:
+def _name(queue: Queue[Any], name: str | None) -> str:
+    if queue.job:
+        if name not in (None, queue.job):
+            raise PostroomError(f"job {queue.job!r} shares its queue, and the name selects the job: leave out name=")
+        return queue.job
+    if name is None:
+        raise PostroomError(f"jobs share the queue {queue.name!r}: enqueue one of them, or give its name instead")
     if not (isinstance(name, str) and 0 < len(name) <= h.MAX_NAME_LENGTH and name.isprintable()):
         raise PostroomError(
             f"name {name!r:.80} for queue {queue.name!r}: give 1 to {h.MAX_NAME_LENGTH} printable characters"

@@ -12,7 +12,9 @@ from msgspec import Struct, structs
 
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
+from postroom.wire import headers as h
 from postroom.wire.codec import Codec, mentions_pydantic, name_of
+from postroom.wire.message import Headers
 
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse
@@ -70,7 +72,8 @@ class Options(Struct, frozen=True, kw_only=True):
 
 class Assignment(Struct, frozen=True):
     """A worker and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
-    queues that a consumer of this one serves too."""
+    queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
+    ``options`` then covers them all, and ``target`` calls the one that the event names."""
 
     queue: Queue[Any]
     target: Any
@@ -81,6 +84,11 @@ class Assignment(Struct, frozen=True):
     schedule: Schedule | None = None
     extensions: tuple[str, ...] = ()
     companions: tuple[str, ...] = ()
+    jobs: "Mapping[str, Assignment]" = {}
+
+    def for_event(self, headers: Headers) -> "Assignment":
+        """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
+        return self.jobs.get(h.name_of(headers), self) if self.jobs else self
 
     @property
     def where(self) -> str:
@@ -156,7 +164,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         place = here()
         if isinstance(self.queue, Queue | str):
             try:
-                _add(_assignment(self, target, place, extensions, companions))
+                _add(assignment_of(self, target, place, extensions, companions))
             except DeclarationError as error:
                 refuse(error, place)
         return target
@@ -206,9 +214,14 @@ def _with_class_attributes(declare: W) -> W:
 assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
 
 
-def _assignment(
-    given: AssignQueue, target: Any, place: SourceLine, extensions: tuple[str, ...], companions: tuple[str, ...]
+def assignment_of(
+    given: AssignQueue,
+    target: Any,
+    place: SourceLine,
+    extensions: tuple[str, ...] = (),
+    companions: tuple[str, ...] = (),
 ) -> Assignment:
+    """Validates a declaration, without registering it. Raises DeclarationError."""
     kind = _kind(target)
     queue = _queue_for(given.queue, target)
     _check(queue.name, kind, given)

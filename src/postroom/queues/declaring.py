@@ -13,7 +13,12 @@ from msgspec import Struct
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 
-_DECLARE: Final = ("postroom.queues.", "postroom.extensions.flows.", "postroom.extensions.job")
+_DECLARE: Final = (
+    "postroom.queues.",
+    "postroom.extensions.flows.",
+    "postroom.extensions.job",
+    "postroom.extensions.shared_queue",
+)
 
 
 class SourceLine(Struct, frozen=True, eq=False):
@@ -79,6 +84,8 @@ def declares(what: str) -> Callable[[F], F]:
                 if other is not None:
                     value = options.pop(option)
                     where = f"{other}(…, {option}={value!r:.80})"
+                    if what == "Queue":
+                        where += f", or to @job(queue=…, {option}={value!r:.80})"
                     refuse(DeclarationError(f"{what} has no option {option}: that belongs to {where}"), here())
             return declare(*given, **options)
 

@@ -1,8 +1,9 @@
 """``Queue``, which declares a queue's name, its payload type, its retries and its limits."""
 
+import copy
 import re
-from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, get_type_hints, is_typeddict, overload
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, get_type_hints, is_typeddict, overload
 
 from msgspec import Struct
 
@@ -126,6 +127,11 @@ class Queue(Generic[P]):
         self.counted_by: PayloadKey | None = None
         self.search_by: tuple[str, ...] = ()
         self.keep_details = False
+        self.is_shared = False
+        """Whether jobs share the queue, so that each event must name its job."""
+        self.job = ""
+        self.shared: Queue[Any] | None = None
+        """In the result of ``for_job``: the job's name, and the queue that was declared."""
         self.place = here()
         try:
             self._check()
@@ -155,6 +161,18 @@ class Queue(Generic[P]):
             refuse(error, self.place)
         else:
             declared[name] = self
+
+    def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
+        """Returns this queue as one of the jobs that share it sees it: with that job's payload type, retries and
+        version. The result is not registered. Raises DeclarationError."""
+        if not _NAME.fullmatch(job):
+            raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
+        own: Queue[Any] = copy.copy(self)
+        vars(own).update(options, job=job, shared=self, codec=Codec(payload))
+        own._check()
+        for key in filter(None, (self.order, self.counted_by)):
+            key.check(payload)
+        return own
 
     def _check(self) -> None:
         name = self.name
@@ -207,6 +225,17 @@ class Queue(Generic[P]):
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r}, {getattr(self.payload, '__name__', self.payload)})"
+
+
+class HasQueue(Protocol):
+    """A job or a flow."""
+
+    @property
+    def queue(self) -> Queue[Any]: ...
+
+
+QueueLike = Queue[Any] | HasQueue | str
+"""What names a queue in a call."""
 
 
 def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:

@@ -6,25 +6,31 @@ from postroom.errors import UnknownQueue, did_you_mean
 from postroom.runtime.runtime import current
 
 from .assign import Assignment
-from .queue import Queue
+from .queue import Queue, QueueLike
 
 
-def queue(name: Queue[Any] | str) -> Queue[Any]:
-    """Returns the queue of this name, or the queue that is given. If the name is unknown, the application's workers
-    are imported first, because they may declare it. Raises UnknownQueue, which names the closest match."""
+def queue(name: QueueLike) -> Queue[Any]:
+    """Returns the queue of this name, or the queue that is given, or that of a job or a flow. For a job on a shared
+    queue, which may be named too, the result publishes calls of that job. If the name is unknown, the application's
+    workers are imported first, because they may declare it. Raises UnknownQueue, which names the closest match."""
     if isinstance(name, Queue):
         return name
     if not isinstance(name, str):
-        if isinstance(its := getattr(name, "queue", None), Queue):
-            raise UnknownQueue(f"the job {its.name!r} is no queue: give its attribute queue, or call its enqueue")
-        raise UnknownQueue(f"{name!r} is no queue: give a Queue, or the name of one")
+        if isinstance(its := getattr(name, "own_queue", None), Queue):
+            return its
+        raise UnknownQueue(f"{name!r} is no queue: give a job, a Queue, or the name of one")
     registry = current().registry
     if name not in registry.queues:
         registry.import_workers()
-    known: Queue[Any] | None = registry.queues.get(name)
+    known: Queue[Any] | None = registry.queues.get(name) or _of_shared_job(name)
     if known is None:
         raise UnknownQueue(f"no queue {name!r} is declared{did_you_mean(name, list(registry.queues))}")
     return known
+
+
+def _of_shared_job(name: str) -> Queue[Any] | None:
+    found = [each.jobs[name].queue for each in assignments().values() if name in each.jobs]
+    return found[0] if len(found) == 1 else None
 
 
 def assignment(queue: str) -> Assignment | None:

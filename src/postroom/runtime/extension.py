@@ -37,12 +37,13 @@ Handler = Callable[[Attempt], Any]
 
 
 class CancelRequest(Struct, frozen=True):
-    """The arguments of a call to ``cancel_event``."""
+    """The arguments of a call to ``cancel_event``. ``job`` is set if it has named one job of a shared queue."""
 
     queue: str
     event_id: str
     running: bool
     connection: Any
+    job: str = ""
 
 
 class PlannedSchedule(Struct):

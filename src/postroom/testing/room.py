@@ -2,27 +2,30 @@
 
 import asyncio
 import os
+import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar, overload
 
 from msgspec import Struct
 
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
-from postroom.errors import NoReply, PostroomError
+from postroom.errors import NoReply, PostroomError, SettingsError
 from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
 from postroom.queues import registry
-from postroom.queues.queue import Queue
-from postroom.runtime.runtime import Runtime, current, override, swap
-from postroom.runtime.worker_loop import awaited_here
+from postroom.queues.queue import Queue, QueueLike
+from postroom.runtime.attempt import running
+from postroom.runtime.runtime import CHILD_OF_A_TEST, Runtime, current, override, swap
+from postroom.settings import TEST_BROKER
 from postroom.wire.codec import parse
-from postroom.wire.headers import RUNNER, text
+from postroom.wire.headers import RUNNER, name_of, text
 from postroom.wire.message import Message
 
-from .application import django_is_used, load_workers, worker_context
+from .application import load_workers, worker_context
 from .commits import Commits
 from .drain import Drain
 from .drained import Drained
@@ -32,7 +35,7 @@ from .transaction import TestTransaction
 
 P = TypeVar("P")
 
-URL = "memory://postroom-testing"
+URL = TEST_BROKER
 VARIABLE = "POSTROOM_BROKER"
 
 
@@ -58,26 +61,29 @@ class Room:
 
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
-        self._published: list[tuple[str, bytes]] = []
+        self._published: list[tuple[str, str, bytes]] = []
         self._live: list[LiveEvent] = []
         self._outcomes: list[Outcome] = []
         self._revoked: list[str] = []
         self._transaction = TestTransaction()
-        self.commits = Commits()
+        self.commits = Commits(self._run_workers)
+        self._running_workers = threading.Lock()
+        self._pid = os.getpid()
 
     @overload
     def published(self, queue: Queue[P]) -> list[P]: ...
     @overload
-    def published(self, queue: str) -> list[Any]: ...
-    def published(self, queue: Queue[Any] | str) -> list[Any]:
+    def published(self, queue: QueueLike) -> list[Any]: ...
+    def published(self, queue: QueueLike) -> list[Any]:
         """All payloads that this test has published to ``queue``, in order, decoded as a worker gets them. Consumed
-        ones are included. Raises UnknownQueue.
+        ones are included. For a job on a shared queue, these are only its own calls. Raises UnknownQueue.
 
         In Django's TestCase, first does what the commit would do. Other events of a transaction count after its
         commit, or after that of their session."""
         declared = registry.queue(queue)
         self._commit()
-        return [declared.codec.decode(body) for name, body in self._published if name == declared.name]
+        bodies = (body for its, name, body in self._published if its == declared.name and declared.job in ("", name))
+        return list(map(declared.codec.decode, bodies))
 
     def live_events(self) -> list[LiveEvent]:
         """Returns this test's live events, in order. First simulates the commit, as ``published`` does."""
@@ -118,12 +124,13 @@ class Room:
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
         """``drain`` for async tests. Async workers and lifespans run on the caller's event loop. Other workers run on
         another thread: in Django on the one that has the test's transaction."""
-        with awaited_here():
-            if django_is_used():
-                from asgiref.sync import sync_to_async
+        return await self.commits.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
-                return await sync_to_async(self.drain)(raises, timeouts=timeouts)
-            return await asyncio.to_thread(self.drain, raises, timeouts=timeouts)
+    def _run_workers(self) -> None:
+        """Drains for a caller of ``result``. Callers take turns, so that each finds the queues at rest afterwards,
+        except for a worker, which is inside a drain already."""
+        with self._running_workers if running.get() is None else nullcontext():
+            self.drain(raises=False)
 
     def answer(self, queue: str, identity: str) -> None:
         """Answers a request of the tested code: drains its queue now. An exception of the worker is the answer."""
@@ -145,7 +152,9 @@ class Room:
         elif queue == REVOKED:
             self._revoked += [user for each in messages if isinstance(user := parse(each.body), str)]
         else:  # the events that resume a flow are Postroom's own
-            self._published += [(queue, message.body) for message in messages if RUNNER not in message.headers]
+            self._published += [
+                (queue, name_of(each.headers), each.body) for each in messages if RUNNER not in each.headers
+            ]
 
     def _commit(self) -> None:
         self._transaction.commit()
@@ -157,6 +166,8 @@ class _Runtime(Runtime):
 
     def broker_for(self, messages: Sequence[Message]) -> tuple[Broker, float]:
         if _room is not None:
+            if messages and _room._pid != os.getpid():
+                raise SettingsError(CHILD_OF_A_TEST)
             _room.commits.publish_watched()
         return super().broker_for(messages)
 

@@ -54,20 +54,24 @@ class KeptResults(Extension):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Stores what the worker returns. Raises PostroomError if there is no table for it."""
         check_table(queue)
-        seconds = _seconds(queue)
+        assignment = registry.assignments()[queue]
 
         def keep(attempt: Attempt) -> Any:
             returned = handler(attempt)
-            _keep(queue, attempt.events[0].id, returned, seconds)
+            if seconds := assignment.for_event(attempt.messages[0].headers).options.keep_results:
+                _keep(queue, attempt.events[0].id, returned, seconds)
             return returned
 
         async def keep_async(attempt: Attempt) -> Any:
             import asyncio
 
             returned = await handler(attempt)
-            store = partial(_keep, queue, attempt.events[0].id, returned, seconds)
+            options = assignment.for_event(attempt.messages[0].headers).options
+            if not options.keep_results:
+                return returned
+            store = partial(_keep, queue, attempt.events[0].id, returned, options.keep_results)
             database = current().database
-            if database is not None and broker().results is None and registry.assignments()[queue].options.once:
+            if database is not None and broker().results is None and options.once:
                 await database.bridge(queue).run(store)  # in the worker's transaction, which a thread cannot use
             else:
                 await asyncio.to_thread(store)
@@ -78,11 +82,8 @@ class KeptResults(Extension):
     def on_buried(self, queue: str, message: Message) -> None:
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
-        retrying_results(queue).set_buried(message.id, reason, died, _seconds(queue))
-
-
-def _seconds(queue: str) -> float:
-    return registry.assignments()[queue].options.keep_results or 0.0
+        if seconds := registry.assignments()[queue].for_event(message.headers).options.keep_results:
+            retrying_results(queue).set_buried(message.id, reason, died, seconds)
 
 
 def check_table(queue: str) -> None:

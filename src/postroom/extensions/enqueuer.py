@@ -1,0 +1,165 @@
+"""The methods with which a job or a flow is started."""
+
+from collections.abc import Coroutine, Iterable, Mapping
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypedDict, Unpack
+
+from postroom.errors import PostroomError, WrongPayload, did_you_mean
+from postroom.publish.at_call import coroutine_function, in_callers_transaction
+from postroom.publish.publish import (
+    aqueue_json_publish,
+    aqueue_json_publish_many,
+    queue_json_publish,
+    queue_json_publish_many,
+    refuse_async,
+)
+from postroom.queues.queue import Queue
+from postroom.wire.message import Header
+
+P = ParamSpec("P")
+
+_OF_OTHER_LIBRARIES: Final = {
+    "delay": "enqueue(…)",
+    "apply_async": "with_options(delay=…).enqueue(…)",
+    "defer": "enqueue(…)",
+    "defer_async": "aenqueue(…)",
+    "send": "enqueue(…)",
+    "kiq": "aenqueue(…)",
+    "schedule": "with_options(delay=…).enqueue(…)",
+    "using": "with_options(…)",
+}
+"""The methods that people know from Celery, Procrastinate, Dramatiq, Taskiq, Huey and Django, with our spelling."""
+
+
+class PublishOptions(TypedDict, total=False):
+    """The options of ``queue_json_publish``."""
+
+    delay: float | timedelta
+    at: datetime | None
+    expires: float | timedelta | None
+    urgent: bool
+    timeout: float | timedelta | None
+    hard_timeout: float | timedelta | None
+    event_id: str | None
+    name: str | None
+    headers: Mapping[str, Header] | None
+    outbox: bool
+    using: str | None
+    connection: Any
+
+
+class Payloads(Protocol):
+    """Turns calls into payloads. Both methods raise WrongPayload."""
+
+    def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Returns the payload for the arguments of ``enqueue``."""
+
+    def of_item(self, item: Any) -> Any:
+        """Returns the payload for one item of ``enqueue_many``."""
+
+
+class Enqueuer(Generic[P]):
+    """Publishes calls of a job or a flow, with certain options of ``queue_json_publish``."""
+
+    def __init__(self, queue: Queue[Any], payloads: Payloads, options: Mapping[str, Any]) -> None:
+        self._queue = queue
+        self._name = queue.job or queue.name
+        self._payloads = payloads
+        self._options = options
+
+    def attach(self, function: Any) -> None:
+        """Gives a function these methods and its ``queue``. It remains a function, so that it can be inspected,
+        patched and used as the step of a flow like any other."""
+        function.queue, function.own_queue = self._queue.shared or self._queue, self._queue
+        for method in ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options"):
+            setattr(function, method, getattr(self, method))
+        for method, ours in _OF_OTHER_LIBRARIES.items():
+            vars(function).setdefault(method, partial(_refuse_method, function.__name__, method, ours))
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Publishes a call, and returns the event's id. Raises the errors of ``queue_json_publish``."""
+        refuse_async(f"{self._name}.enqueue", "aenqueue", self._options.get("connection"))
+        return queue_json_publish(self._queue, self._payloads.of_call(args, kwargs), **self._options)
+
+    @coroutine_function
+    def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
+        """Publishes like ``enqueue``, from async code."""
+
+        async def publish() -> str:
+            payload = self._payloads.of_call(args, kwargs)
+            return await aqueue_json_publish(self._queue, payload, **self._without_using(self._options))
+
+        return in_callers_transaction(publish, self._options, f"{self._name}.aenqueue")
+
+    def enqueue_many(self, calls: Iterable[Any], /) -> list[str]:
+        """Publishes many calls in order, and returns their ids. Each call of a job is a dict or a tuple of arguments,
+        and each of a flow is its payload. Raises the errors of ``queue_json_publish_many``."""
+        refuse_async(f"{self._name}.enqueue_many", "aenqueue_many", self._options.get("connection"))
+        return queue_json_publish_many(self._queue, self._payloads_of(calls), **self._options_for_many())
+
+    @coroutine_function
+    def aenqueue_many(self, calls: Iterable[Any], /) -> Coroutine[Any, Any, list[str]]:
+        """Publishes like ``enqueue_many``, from async code."""
+
+        async def publish() -> list[str]:
+            options = self._without_using(self._options_for_many())
+            return await aqueue_json_publish_many(self._queue, self._payloads_of(calls), **options)
+
+        return in_callers_transaction(publish, self._options, f"{self._name}.aenqueue_many")
+
+    def with_options(self, **options: Unpack[PublishOptions]) -> "Enqueuer[P]":
+        """Returns an object whose methods pass these options to the publish."""
+        check_names(f"job {self._name!r}: with_options", options, PublishOptions, PostroomError)
+        return Enqueuer(self._queue, self._payloads, {**self._options, **options})
+
+    def _payloads_of(self, calls: Iterable[Any]) -> Iterable[Any]:
+        if not isinstance(calls, Iterable) or isinstance(calls, str | Mapping):
+            raise WrongPayload(f"{self._name}.enqueue_many takes a list of calls, not {calls!r:.80}")
+        return map(self._payloads.of_item, calls)
+
+    def _options_for_many(self) -> dict[str, Any]:
+        options = dict(self._options)
+        if options.pop("event_id", None) is not None:
+            raise PostroomError(f"{self._name}.enqueue_many gives each event an id of its own: leave out event_id=")
+        return options
+
+    def _without_using(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        others = dict(options)
+        if others.pop("using", None) is not None:
+            raise PostroomError(
+                f"job {self._name!r}: aenqueue cannot join a transaction of Django, so it takes no using=; "
+                "leave that out, or call enqueue through sync_to_async"
+            )
+        return others
+
+
+_OPTIONS_OF_OTHER_LIBRARIES: Final = {
+    "countdown": "delay",
+    "eta": "at",
+    "run_after": "at",
+    "priority": "urgent",
+    "task_id": "event_id",
+    "retries": "max_attempts",
+    "max_retries": "max_attempts",
+    "retry_backoff": "backoff",
+    "autoretry_for": "retry_rules",
+    "time_limit": "timeout",
+    "soft_time_limit": "timeout",
+    "rate_limit": "rate",
+    "cron": "every",
+    "schedule": "every",
+}
+
+
+def check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:
+    """Raises ``error`` for an option that the TypedDict ``known`` does not have, and suggests one that it has."""
+    names = [*known.__required_keys__, *sorted(known.__optional_keys__)]  # type: ignore[attr-defined]
+    for name in options.keys() - names:
+        ours = _OPTIONS_OF_OTHER_LIBRARIES.get(name)
+        hint = f"; did you mean {ours!r}?" if ours in names else did_you_mean(name, names)
+        raise error(f"{what} has no option {name!r}{hint}")
+
+
+def _refuse_method(name: str, method: str, ours: str, /, *args: Any, **kwargs: Any) -> NoReturn:
+    raise AttributeError(f"{name} has no method {method}: write {name}.{ours}")

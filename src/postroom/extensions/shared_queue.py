@@ -1,0 +1,147 @@
+"""Lets several jobs share one queue, and with it its rate, its limit and its concurrency.
+
+The queue has one ``Assignment``, whose worker calls the job that the event's name selects. Each job has an assignment
+of its own inside that, from which the executor takes the type of the arguments and the rules for retries.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from msgspec import structs
+
+from postroom.errors import DeclarationError
+from postroom.queues.assign import Assignment, AssignQueue, Options, assignment_of
+from postroom.queues.declaring import here, name_after
+from postroom.queues.queue import Queue, QueueOptions
+from postroom.runtime.attempt import current_attempt
+from postroom.runtime.runtime import current
+from postroom.wire import headers as h
+
+_OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
+"""The options of ``Queue`` that each job may set for itself."""
+_PER_EVENT: Final = ("timeout", "once", "keep_results")
+"""The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
+_DEFAULTS: Final = Options()
+
+
+def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]) -> Queue[Any]:
+    """Adds a job to a queue, and returns the queue as that job publishes to it. Raises DeclarationError."""
+    queue = _queue(shared, name)
+    _check_options(queue, name, options)
+    own = queue.for_job(name, payload, {option: options[option] for option in _OF_THE_JOB if option in options})
+    of_worker = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
+    job = assignment_of(AssignQueue(own, **of_worker), worker, here())
+    assignments = current().registry.assignments
+    others = _other_jobs(assignments.get(queue.name), job)
+    assignments[queue.name] = _combined(queue, {**others, name: job})
+    queue.is_shared = True
+    return own
+
+
+def _queue(shared: object, job: str) -> Queue[Any]:
+    if isinstance(shared, str):
+        known: Queue[Any] | None = current().registry.queues.get(shared)
+        return known or Queue(shared)
+    if not isinstance(shared, Queue):
+        raise DeclarationError(f"job {job!r}: queue is {shared!r:.80}; give a Queue, or the name of one")
+    return shared
+
+
+def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> None:
+    what = f"job {job!r} shares the queue {queue.name!r}"
+    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB}:
+        raise DeclarationError(
+            f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that"
+        )
+    if options.get("every") is not None:
+        raise DeclarationError(
+            f"{what}, and a schedule needs a queue of its own: schedule another job that enqueues this one"
+        )
+    if queue.unique:
+        raise DeclarationError(
+            f"{what}, whose unique_by would let one job replace another: leave out queue=, and give the job unique_by"
+        )
+    if queue.payload is not Any and queue.name not in current().registry.assignments:
+        raise DeclarationError(f"{what}, but each job has arguments of its own: declare the queue without a type")
+
+
+def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignment]:
+    """Returns the jobs that the queue has already. Raises DeclarationError if the new one cannot be among them."""
+    if known is None:
+        return {}
+    queue, name = job.queue.name, job.queue.job
+    if not known.jobs:
+        raise DeclarationError(
+            f"queue {queue!r} has a worker already, {known.where} at {known.place}, so job {name!r} cannot share it: "
+            "declare a Queue, and give it as queue= to each job"
+        )
+    if (same := known.jobs.get(name)) is not None and same.place.conflicts_with(job.place):
+        raise DeclarationError(
+            f"queue {queue!r} has two jobs named {name!r}, at {same.place} and at {job.place}: give one another "
+            f'name, as in @job("other_{name}", queue=…)'
+        )
+    others = {its: each for its, each in known.jobs.items() if its != name}
+    for its, each in others.items():
+        if each.kind.is_async != job.kind.is_async:
+            raise DeclarationError(
+                f"the jobs {its!r} and {name!r} share the queue {queue!r}, so both must be async, or neither"
+            )
+    return others
+
+
+def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
+    each = [job.options for job in jobs.values()]
+    timeouts = [its.timeout for its in each if its.timeout is not None]
+    options = Options(
+        **{option: _common(queue, option, jobs) for option in Options.__struct_fields__ if option not in _PER_EVENT},
+        timeout=max(timeouts) if len(timeouts) == len(each) else None,
+        once=any(its.once for its in each),
+        keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
+    )
+    first = next(iter(jobs.values()))
+    extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
+    worker = _dispatcher(partial(_select, jobs, options.timeout), first)
+    return structs.replace(
+        first, queue=queue, target=worker, options=options, retry_rules={}, extensions=extensions, jobs=jobs
+    )
+
+
+def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
+    """Returns the value that jobs have given to an option of the executors. Raises DeclarationError for several."""
+    default = getattr(_DEFAULTS, option)
+    # A job that runs once without ``using`` has chosen the default database.
+    given = [
+        (name, value)
+        for name, job in jobs.items()
+        if (value := getattr(job.options, option)) != default or (option == "using" and job.options.once)
+    ]
+    for name, value in given:
+        if value != given[0][1]:
+            raise DeclarationError(
+                f"the jobs of queue {queue.name!r} share its {option}, and {given[0][0]!r} gives {given[0][1]!r} "
+                f"while {name!r} gives {value!r}: give the same value, or give it to only one of them"
+            )
+    return given[0][1] if given else default
+
+
+def _dispatcher(select: Callable[[], Callable[[Any], Any]], first: Assignment) -> Callable[[Any], Any]:
+    def call(payload: Any) -> Any:
+        return select()(payload)
+
+    async def call_async(payload: Any) -> Any:
+        return await select()(payload)
+
+    worker = call_async if first.kind.is_async else call
+    name_after(worker, first.target)
+    return worker
+
+
+def _select(jobs: dict[str, Assignment], longest: float | None) -> Any:
+    """Returns the worker of the running event's job, and starts that job's time limit."""
+    attempt = current_attempt()
+    headers = attempt.messages[0].headers
+    job = jobs[h.name_of(headers)]
+    if job.options.timeout != longest and h.TIMEOUT not in headers and h.HARD_TIMEOUT not in headers:
+        attempt.restart_time_limit(job.options.timeout)
+    return job.target

@@ -1,0 +1,168 @@
+"""``@job(queue=…)``: several jobs on one queue."""
+
+import pytest
+from sqlalchemy import create_engine, text
+
+from postroom import (
+    Queue,
+    RetryRule,
+    assign_queue,
+    cancel_event,
+    current_event,
+    event_status,
+    job,
+    queue_json_publish,
+    queue_json_request,
+)
+from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.sqlalchemy import bind, current_session
+from testbed.waiting import PATIENCE
+from tests.consumer.conftest import stage
+
+__all__ = ["stage"]
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+APP = "tests.apps.shared_jobs"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_event_runs_its_own_job(postroom, is_async):
+    github, calls = Queue("github", limit=2, limit_by="owner"), []
+
+    def as_job(name, **options):
+        def plain(owner: str, number: int = 0) -> str:
+            calls.append((name, owner, number))
+            return name
+
+        async def asynchronous(owner: str, number: int = 0) -> str:
+            return plain(owner, number)
+
+        return job(name, **options)(asynchronous if is_async else plain)
+
+    star, sync = as_job("star", queue=github, keep_results=60), as_job("sync", queue="github")
+    ids = [star.enqueue("ada"), sync.enqueue("ada", 7), *star.enqueue_many([("grace",)])]
+    assert star.queue is sync.queue is github
+    assert postroom.published(sync) == postroom.published("sync") == [{"owner": "ada", "number": 7}]
+    assert len(postroom.published(github)) == 3
+    postroom.drain()
+    assert sorted(calls) == [("star", "ada", 0), ("star", "grace", 0), ("sync", "ada", 7)]
+    assert [event_status(github, each).result for each in ids] == ["star", None, "star"]
+
+
+def test_each_job_has_its_own_arguments_retries_and_version(postroom):
+    github, runs = Queue("github", max_attempts=3), []
+
+    @job(queue=github, max_attempts=5, retry_rules={KeyError: RetryRule(max_attempts=1)})
+    def patient(error: str) -> None:
+        runs.append(error)
+        raise KeyError if error == "key" else ValueError
+
+    @job(queue=github)
+    def usual() -> None:
+        runs.append("usual")
+        raise KeyError
+
+    @job(queue=github, version=2, upgrade=lambda data, version: {"cents": data["euros"] * 100})
+    def refund(cents: int) -> None:
+        runs.append(cents)
+
+    with pytest.raises(WrongPayload):
+        patient.enqueue(7)
+    patient.enqueue_many([("key",), ("value",)])
+    usual.enqueue()
+    refund.enqueue(5)
+    queue_json_publish(github, {"euros": 2}, name="refund")
+    postroom.drain(raises=False)
+    assert [runs.count(each) for each in ("key", "value", "usual", 5, 200)] == [1, 5, 3, 1, 1]
+
+
+def test_only_some_jobs_run_once(postroom, tmp_path):
+    bind(engine := create_engine(f"sqlite:///{tmp_path}/shop.db"))
+    runs = []
+
+    @job(queue="shop", once=True)
+    def charge() -> None:
+        runs.append(current_session().scalar(text("SELECT 'charge'")))
+
+    @job(queue="shop")
+    def notify() -> str:
+        runs.append(current_event().id)
+        return "sent"
+
+    for _ in range(2):
+        charge.with_options(event_id="charge").enqueue()
+        notify.with_options(event_id="notify").enqueue()
+    postroom.drain()
+    assert runs == ["charge", "notify", "notify"]
+    assert (cancel_event(charge, "to come"), cancel_event(notify, "to come too")) == (True, False)
+    assert queue_json_request(notify, {}) == "sent"
+    engine.dispose()
+
+
+def test_a_publish_must_name_the_job(postroom):
+    @job(queue="github")
+    def star() -> None: ...
+
+    with pytest.raises(PostroomError, match="jobs share the queue 'github': enqueue one of them"):
+        queue_json_publish("github", {})
+    with pytest.raises(PostroomError, match="the name selects the job"):
+        star.with_options(name="other").enqueue()
+
+
+async def asynchronous() -> None: ...
+
+
+def plain() -> None: ...
+
+
+@pytest.mark.parametrize(("declare", "said"), [
+    (lambda: job(queue="github", rate="1/s")(plain), r"write Queue\('github', rate=…\)"),
+    (lambda: job(queue="github", every="1h")(plain), "a schedule needs a queue of its own"),
+    (lambda: job(queue="github", concurrency=2)(plain), "concurrency, and 'star' gives 4 while 'plain' gives 2"),
+    (lambda: job(queue="github")(asynchronous), "both must be async, or neither"),
+    (lambda: job("star", queue="github")(plain), "two jobs named 'star'"),
+    (lambda: job(queue=Queue("unique", unique_by="id"))(plain), "would let one job replace another"),
+    (lambda: job(queue=Queue("typed", int))(plain), "declare the queue without a type"),
+    (lambda: job("a", queue=Queue("keyed", limit=1, limit_by="id"))(lambda other: None), "which is no field"),
+    (lambda: job(queue=job("own")(lambda: None).queue)(plain), "has a worker already"),
+    (lambda: assign_queue("github")(lambda event: None), "has a worker already"),
+    (lambda: job(Queue("first"))(plain), r"to share a queue, write @job\(queue=…\)"),
+    (lambda: Queue("sized", concurrency=4), r"or to @job\(queue=…, concurrency=4\)"),
+])  # fmt: skip
+def test_what_cannot_be_shared_is_refused(declare, said):
+    @job(queue="github", concurrency=4)
+    def star() -> None: ...
+
+    with pytest.raises(DeclarationError, match=said):
+        declare()
+
+
+def enqueue(stage, code):
+    assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(PATIENCE) == 0, stage.log()
+
+
+def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
+    enqueue(stage, "added.enqueue(1); changed.enqueue(2); on_its_own.enqueue(3); known.enqueue(4)")
+    old = stage.consumer("--all", app=APP)
+    stage.until(lambda: "does not know the job 'added'" in stage.log() and stage.log().count("knows version 1") >= 2)
+    stage.until(lambda: stage.ns() == [4])
+    old.terminate()
+    assert old.wait(PATIENCE) == 0
+    assert stage.ns() == [4]
+    stage.consumer("--all", app=APP, DEPLOYED="yes")
+    stage.until(lambda: sorted(stage.ns()) == [1, 2, 3, 4])
+
+
+def test_each_job_has_its_own_time_limit_and_name(stage):
+    enqueue(stage, "hanging.enqueue(1); known.enqueue(2)")
+    stage.consumer("--all", app=APP)
+    stage.until(lambda: stage.ns() == [2] and "over its limit of 0.2 s" in stage.log())
+    for name, state in (("hanging", "dead"), ("known", "done")):
+        stage.until(lambda name=name, state=state: state in search(stage, name))
+
+
+def search(stage, name):
+    before = len(stage.log())
+    assert stage.fork("-m", "postroom", "search", "--name", name, "--app", APP).wait(PATIENCE) in (0, 1)
+    return stage.log()[before:]
