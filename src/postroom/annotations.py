@@ -35,7 +35,9 @@ def type_hint(function: Callable[..., Any], name: str, default: Any = Any, *, in
     """Returns the type of one parameter, or that of the result if ``name`` is ``return``. Returns ``default`` if it
     has no annotation. ``include_extras`` keeps ``Annotated``. Raises NameError if this annotation cannot be read."""
     if isinstance(function, type):
-        return default if name == "return" else get_type_hints(function, None, None, include_extras).get(name, default)
+        if name == "return":
+            return default
+        return get_type_hints(function, include_extras=include_extras).get(name, default)
     written = _written(function)
     if name not in written or getattr(function, "__no_type_check__", False):
         return default

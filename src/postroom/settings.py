@@ -13,6 +13,8 @@ from .pasted import bare_url, unquoted, with_escaped_login
 from .url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
+TEST_BROKER: Final = "memory://postroom-testing"
+"""The queues of a test, which exist only in the memory of its process."""
 DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""

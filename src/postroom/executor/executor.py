@@ -197,6 +197,7 @@ def declare(start: Start) -> Declared:
     that cannot work here, and whatever the import raises."""
     override(**start.flags)
     discovery.load(start.app)
+    current().configuration.keep_folder()
     refuse_gevent()
     configured, extensions = settings(), current().extensions
     for extension in extensions.select(Extension.declare):

@@ -1,14 +1,18 @@
 """Where settings come from.
 
 A command's flag overrides the environment, which overrides ``configure(...)`` (in Django: ``POSTROOM``), which
-overrides the default. Whatever its source, a value loses the white space and the quotes around it.
+overrides the default. Whatever its source, a value loses the white space and the quotes around it. A child process
+uses the broker of its parent, or refuses to use any, unless it has been given settings of its own.
 """
 
+import copy
 import itertools
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final
 
 from postroom.errors import SettingsError, did_you_mean
 from postroom.pasted import as_text, bare_url, broker_url, trimmed, unquoted
@@ -23,8 +27,10 @@ from postroom.settings import (
 )
 from postroom.url import checked_namespace, in_namespace
 
+from . import parent
 from .database import NAME_THE_URL, ApplicationDatabase
 
+MAX_REPLACED: Final = 8
 _versions = itertools.count()
 
 
@@ -41,6 +47,8 @@ class Configuration:
         self._configured_by = "default"
         self._base_dir: str | None = None
         self._flags: dict[str, object] = {}
+        self._folder: str | None = None
+        self._replaced: tuple[tuple[str, str], ...] = ()
 
     def use(
         self,
@@ -56,9 +64,11 @@ class Configuration:
         for name in settings:
             if name not in SETTINGS:
                 raise SettingsError(f"unknown setting {name!r} in {source}{did_you_mean(name, SETTINGS)}")
+        self._note_replacement(settings, source)
         self._configured, self._base_dir, self._configured_by = settings, trimmed(os.fspath(base_dir)), source
         self.database = database or self.database
         self.version = next(_versions)
+        self.tell_children()
 
     def use_database(self, database: ApplicationDatabase) -> None:
         """Replaces the application's database, and keeps its settings."""
@@ -69,6 +79,28 @@ class Configuration:
         """Adds settings from a command's flags. The value None removes one."""
         self._flags = {**self._flags, **flags}
         self.version = next(_versions)
+        self.tell_children()
+
+    def keep_folder(self) -> None:
+        """Resolves relative paths against the current folder from now on, also after ``os.chdir`` and in children."""
+        self._folder = os.getcwd()  # noqa: PTH109
+        self.tell_children()
+
+    def tell_children(self) -> None:
+        """Describes the broker to the processes that this one starts from now on."""
+        try:
+            parent.tell_children(self._as_parent())
+        except (SettingsError, OSError, UnicodeError):  # the first use of the broker reports it
+            parent.tell_children(None)
+
+    def check_broker(self) -> None:
+        """Raises SettingsError if this process has missed the settings that name its application's broker."""
+        if followed := self._followed():
+            location = self._location(followed.broker)
+            if followed.location not in (location, self._location()):
+                raise SettingsError(followed.refusal(location))
+        elif self._base_dir is None and self.app() is None and self._given("broker")[0] is None:
+            self._check_django_settings()
 
     def flags(self) -> dict[str, str]:
         """Returns the settings from flags, for a child process."""
@@ -78,14 +110,14 @@ class Configuration:
         """Returns the current settings. Raises SettingsError when one of them is malformed."""
         from pathlib import Path
 
-        base = self._base_dir or str(Path.cwd())
+        base = self._base_dir or self._current_folder()
         values: dict[str, object] = {}
         sources = {"base_dir": self._configured_by}
         for name in SETTINGS:
             value, sources[name] = self._given(name)
             if value is not None:
                 values[name] = value
-        broker = as_text(values.get("broker", DEFAULT_BROKER), "broker")
+        broker, sources["broker"] = self._broker()
         database, for_tests = None, False
         if names_database(broker):
             database = broker
@@ -103,7 +135,7 @@ class Configuration:
         }
         if "://" in others.get("history", ""):
             others["history"] = in_namespace(others["history"], namespace)
-        broker_base = str(Path.cwd()) if sources["broker"] == "flag" else base
+        broker_base = self._current_folder() if sources["broker"] == "flag" else base
         broker = in_namespace(broker_url(broker, broker_base), namespace)
         self._warn_of_former_file(broker_base, namespace)
         return Settings(
@@ -163,6 +195,118 @@ class Configuration:
                 f"without either, write postgresql://user@host/database. {NAME_THE_URL}"
             )
         return self.database.broker_url(unquoted(broker).partition(":")[2])
+
+    def _broker(self) -> tuple[str, str]:
+        """Returns the setting ``broker`` and its source, which may be the parent process."""
+        followed = self._followed()
+        if followed and followed.broker and self._location() != followed.location:
+            return followed.broker, "the parent process"
+        value, source = self._given("broker")
+        return as_text(DEFAULT_BROKER if value is None else value, "broker"), source
+
+    def _own_url(self) -> str:
+        """Returns the broker that this process's own sources name, with an absolute path."""
+        value, source = self._given("broker")
+        base = self._base_dir if self._base_dir and source != "flag" else self._current_folder()
+        return broker_url(as_text(DEFAULT_BROKER if value is None else value, "broker"), base)
+
+    def _location(self, broker: str | None = None) -> str:
+        """Returns a text without passwords that is the same in all processes that use the same broker. By default it
+        describes the broker that this process's own sources name."""
+        url = broker or self._own_url()
+        namespace = str(self._given("namespace")[0] or "")
+        if names_database(url):
+            project = os.environ.get("DJANGO_SETTINGS_MODULE", "the application")
+            return f'"{url}" of {project}' + (f" in the namespace {namespace}" if namespace else "")
+        url = in_namespace(url, namespace)
+        if url.startswith("sqlite:///"):
+            return "sqlite:///" + os.path.realpath(url.removeprefix("sqlite:///"))
+        return parent.without_password(url)
+
+    def _current_folder(self) -> str:
+        return self._folder or os.getcwd()  # noqa: PTH109
+
+    def _configured_location(self) -> tuple[str, str] | None:
+        """Returns the folder of the application's settings, and the location that they give without flags."""
+        if self._base_dir is None:
+            return None
+        without_flags = copy.copy(self)
+        without_flags._flags = {}
+        return self._base_dir, without_flags._location()
+
+    def _followed(self) -> parent.Parent | None:
+        """Returns the parent process, if this one should use its broker."""
+        inherited = parent.inherited()
+        if inherited is None or self._flags.get("broker") is not None:
+            return None
+        return inherited if inherited.has_same_application(self.app(), self._configured_location()) else None
+
+    def _as_parent(self) -> parent.Parent | None:
+        """Describes this process. Returns None if it has nothing to add to what its own parent has said."""
+        source, followed = self._given("broker")[1], self._followed()
+        if self._base_dir is None and self._folder is None and source != "flag":
+            return None
+        url, location, configured = self._own_url(), self._location(), self._configured_location()
+        if followed and (configured is None or followed.location != location):
+            return None
+        is_passed_on = (source == "flag" or configured is None) and parent.without_password(url) == url
+        return parent.Parent(
+            location=location,
+            source=source,
+            broker=url if is_passed_on else None,
+            app=self.app(),
+            variables=parent.variables(),
+            configured_by=self._configured_by,
+            overridden=[configured] if configured and source == "flag" else [],
+            replaced=list(self._replaced),
+        )
+
+    def _note_replacement(self, settings: Mapping[str, object], source: str) -> None:
+        """Remembers the settings that are about to be replaced, and logs those that the new ones omit."""
+        with suppress(SettingsError):
+            if (before := self._configured_location()) and before not in self._replaced:
+                self._replaced = (*self._replaced, before)[:MAX_REPLACED]
+        lost = [
+            name for name in self._configured if name not in settings and self._given(name)[1] == self._configured_by
+        ]
+        if lost:
+            import logging
+
+            logging.getLogger("postroom").warning(
+                "%s replaces all settings of the earlier %s, so these are back at their defaults: %s.%s Give all "
+                "settings in one place.",
+                source,
+                self._configured_by,
+                ", ".join(lost),
+                f" The broker is now {DEFAULT_BROKER}." if "broker" in lost else "",
+            )
+
+    def _check_django_settings(self) -> None:
+        """Raises SettingsError if Django has not been set up, and its settings name another broker than the default.
+
+        The module is read without Django, because loading its settings changes the time zone of the process."""
+        from pathlib import Path
+
+        name = os.environ.get("DJANGO_SETTINGS_MODULE")
+        if not name:
+            return
+        advice = "Call django.setup() first. If the default broker is intended, name it in POSTROOM_BROKER"
+        try:
+            module = import_module(name)
+        except Exception as error:
+            if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
+                return  # this program is not part of that project
+            raise SettingsError(f"{name} may name the broker, but importing it raises {error!r}. {advice}") from error
+        if not any(str(app).startswith("postroom.django") for app in getattr(module, "INSTALLED_APPS", ())):
+            return
+        project = Configuration()
+        project._configured = {key.lower(): value for key, value in getattr(module, "POSTROOM", {}).items()}
+        project._base_dir = str(getattr(module, "BASE_DIR", None) or Path(module.__file__ or "").resolve().parents[1])
+        if project._location() != self._location():
+            raise SettingsError(
+                f"this process would use the broker {self._location()}, but the Django project of {name} uses "
+                f"{project._location()}. {advice}"
+            )
 
     def _warn_of_former_file(self, base: str, namespace: str) -> None:
         """Warns if an SQLite file has the white space after the URL in its name, as earlier versions created it."""

@@ -13,7 +13,7 @@ from postroom.brokers import connect as brokers
 from postroom.brokers.base import Broker
 from postroom.brokers.transactions import Transactions
 from postroom.errors import NotPublished, SettingsError
-from postroom.settings import SETTINGS, Settings
+from postroom.settings import SETTINGS, TEST_BROKER, Settings
 from postroom.threads import apart
 from postroom.url import PydanticURL, SQLAlchemyURL
 from postroom.wire.message import Message
@@ -26,6 +26,12 @@ from .registry import Registry
 
 IMPORT_TIMEOUT: Final = 5.0
 """Seconds that the first publish waits for the broker's modules, if ``publish_timeout`` is shorter."""
+
+CHILD_OF_A_TEST: Final = (
+    "a child process of a test cannot publish, because the test's queues exist only in the memory of the test's own "
+    "process: run this code in that process, or name a broker for the child in POSTROOM_BROKER and start it as a "
+    "subprocess"
+)
 
 
 class Runtime:
@@ -88,6 +94,11 @@ class Runtime:
 
     def _create_broker(self, version: int, messages: Sequence[Message]) -> tuple[Broker, float]:
         timeout = self.configuration.publish_timeout()
+        inherits_test = self.test_relay is None and os.environ.get("POSTROOM_BROKER") == TEST_BROKER
+        if inherits_test and self.configuration.settings().broker == TEST_BROKER:
+            if messages:
+                raise SettingsError(CHILD_OF_A_TEST)
+            return self._checked_broker(), timeout  # it is not kept, so that a later publish is refused too
         seconds = max(timeout, IMPORT_TIMEOUT)
         try:
             # This imports modules. A signal handler that interrupted that, and published, would find half of a
@@ -116,6 +127,7 @@ class Runtime:
                 "threads"
             )
         settings = self.configuration.settings()
+        self.configuration.check_broker()
         created = connect(settings.broker, settings.secrets, settings.management)
         for extension in self.extensions.select(Extension.on_connect):
             extension.on_connect(settings, created)
@@ -135,6 +147,7 @@ def swap(runtime: Runtime) -> Runtime:
     """Replaces the runtime for all threads. Disconnects the previous one, and returns it."""
     previous = _current
     start(runtime)
+    runtime.configuration.tell_children()
     previous.disconnect()
     return previous
 
@@ -205,7 +218,8 @@ def configure(
     history_size: int | str | None = None,
     base_dir: str | os.PathLike[str] | None = None,
 ) -> None:
-    """Settings of an application that is not Django's. Call it once, where the application is imported.
+    """Settings of an application that is not Django's. Call it once, where the application is imported: a second call
+    replaces all settings of the first, and logs a warning if it omits any of them.
 
     ``broker``: a URL, ``sqlite:///postroom.db`` by default. It may be the application's own URL for PostgreSQL, also
     as ``engine.url`` or pydantic's ``PostgresDsn``.
