@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
 from functools import wraps
-from types import SimpleNamespace
-from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
 
 from msgspec import Struct, structs
 
+from postroom.annotations import signature, type_hint, without_metadata
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 from postroom.wire import headers as h
@@ -317,14 +317,14 @@ def _kind_of_class(target: type) -> WorkerKind:
 def _check_arguments(called: Any, *event: None) -> None:
     """Raises DeclarationError unless the function accepts exactly these positional arguments."""
     # A decorator may supply the other arguments of the function that it wraps.
-    signature = inspect.signature(called, follow_wrapped=False)
+    declared = signature(called, follow_wrapped=False)
     try:
-        signature.bind(*event)
+        declared.bind(*event)
     except TypeError:
-        names = ", ".join(signature.parameters)
+        names = ", ".join(declared.parameters)
         instead = (
             "write @flow above a function that takes a Run"
-            if "run" in signature.parameters
+            if "run" in declared.parameters
             else "if you need several values, publish a dataclass"
         )
         raise DeclarationError(
@@ -345,7 +345,7 @@ def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
         for key in (known.order, known.counted_by):
             if key is not None:
                 key.check(wanted)
-    elif wanted is not Any and _without_metadata(wanted) != _without_metadata(known.payload):
+    elif wanted is not Any and without_metadata(wanted) != without_metadata(known.payload):
         raise DeclarationError(
             f"{target.__qualname__} consumes {wanted!r}, but queue {known.name!r} carries {known.payload!r}"
         )
@@ -356,27 +356,22 @@ def _payload_type(target: Any) -> Any:
     """Returns the payload type in the worker's annotations, or Any."""
     if not inspect.isclass(target):
         _check_arguments(target, None)
-        first = next(iter(inspect.signature(target).parameters), "")
+        first = next(iter(signature(target).parameters), "")
         try:
-            annotated = get_type_hints(target, include_extras=True).get(first, Any)
+            annotated = type_hint(target, first, include_extras=True)
         except NameError as error:
             raise DeclarationError(
                 f"what {target.__qualname__} consumes cannot be read from its annotations: {error}; they are read "
                 "when it is assigned, so what they name must be imported, not for type checkers alone"
             ) from error
         # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
-        return annotated if mentions_pydantic(annotated) else _without_metadata(annotated)
+        return annotated if mentions_pydantic(annotated) else without_metadata(annotated)
     for cls in target.__mro__:
         for base in getattr(cls, "__orig_bases__", ()):
             if get_origin(base) in (Worker, BatchWorker):
                 payload = get_args(base)[0]
                 return Any if isinstance(payload, TypeVar) else payload
     return Any
-
-
-def _without_metadata(payload: Any) -> Any:
-    """Returns a type without its ``Annotated``, at any depth."""
-    return get_type_hints(SimpleNamespace(__annotations__={"payload": payload}))["payload"]
 
 
 def _check(name: str, kind: WorkerKind, options: Options) -> None:

@@ -4,12 +4,12 @@ import os
 import sys
 from collections.abc import Callable
 from functools import wraps
-from inspect import signature
 from types import ModuleType, UnionType
 from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
 
+from postroom.annotations import signature
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 

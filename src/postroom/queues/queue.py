@@ -3,10 +3,11 @@
 import copy
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, get_type_hints, is_typeddict, overload
+from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, is_typeddict, overload
 
 from msgspec import Struct
 
+from postroom.annotations import field_names
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec
@@ -295,10 +296,8 @@ class PayloadKey:
                     "give a field's name, or a function of the payload"
                 )
             return
-        try:
-            fields = list(get_type_hints(payload)) if isinstance(payload, type) else []
-        except NameError:  # an annotation cannot be resolved here, so a wrong field is noticed at a publish
-            return
+        # Without the names, a wrong field is noticed at a publish.
+        fields = field_names(payload) if isinstance(payload, type) else []
         if fields and self._by not in fields:
             raise DeclarationError(
                 f"queue {self._queue!r}: {self._option} is {self._by!r}, which is no field of its payload"
