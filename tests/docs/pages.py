@@ -48,7 +48,7 @@ def steps(page: Path) -> list[Block]:
     if _IN_DJANGO not in page.read_text("utf-8"):
         return list(blocks(page))
     project = ROOT / "docs" / "how-to" / "django.md"
-    before = project.read_text("utf-8").partition("\n## Queues and workers\n")[0].count("\n")
+    before = project.read_text("utf-8").partition("\n## Write a job\n")[0].count("\n")
     return [*(block for block in blocks(project) if block.line <= before), *blocks(page)]
 
 
