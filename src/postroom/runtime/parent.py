@@ -73,7 +73,7 @@ def without_password(url: str) -> str:
 def inherited() -> Parent | None:
     """Returns what this process was told by the one that started it."""
     try:
-        return msgspec.json.decode(os.environ.get(VARIABLE, "null"), type=Parent | None)  # type: ignore[no-any-return]
+        return msgspec.json.decode(os.environ.get(VARIABLE, "null"), type=Parent | None)
     except (msgspec.DecodeError, UnicodeError):  # another version of Postroom may have written it
         return None
 

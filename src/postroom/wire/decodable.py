@@ -33,7 +33,11 @@ def trouble(type: Any) -> str:
     if decoded_by_pydantic(type):  # pydantic decodes all of it
         return next(filter(None, (trouble(each) for each in get_args(type) if mentions_pydantic(each))), "")
     where = name_of(type) if inspect.isclass(type) else "the payload"
-    return next(_of_kind(kinds.type_info(type), where, set()), "")
+    try:
+        kind = kinds.type_info(type)
+    except NameError as error:
+        return f"the annotations in {where} cannot be read: {error}; import that name outside `if TYPE_CHECKING`"
+    return next(_of_kind(kind, where, set()), "")
 
 
 def _of_kind(kind: kinds.Type, where: str, seen: set[int]) -> Iterator[str]:
