@@ -1,6 +1,8 @@
 """Tests mirror the source, and what they share with the benchmarks is in ``testbed``."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -44,3 +46,8 @@ def test_tests_and_benchmarks_share_only_the_testbed(folder: str, forbidden: str
     files = [file for file in (ROOT / folder).rglob("*.py") if not file.is_relative_to(TESTS / "benchmarks")]
     assert files
     assert [str(file.relative_to(ROOT)) for file in files if imports.search(file.read_text("utf-8"))] == []
+
+
+def test_dir_lists_the_names_that_are_imported_late():
+    code = "import postroom; assert 'flow' not in vars(postroom); assert {*postroom.__all__} <= {*dir(postroom)}"
+    subprocess.run([sys.executable, "-c", code], check=True)

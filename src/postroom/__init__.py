@@ -29,12 +29,12 @@ from postroom.runtime.runtime import Runtime, configure, start
 from postroom.wire.event import Event, Progress
 
 if TYPE_CHECKING:
+    from postroom.extensions.event_status import EventStatus, aevent_status, event_status
+    from postroom.extensions.flow import flow
     from postroom.extensions.flows.calling import idempotency_key
-    from postroom.extensions.flows.flow import flow
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.job import Job, job
-    from postroom.operate.event_status import EventStatus, aevent_status, event_status
     from postroom.operate.figures import QueueFigures, queue_figures
     from postroom.operate.flows import Flow, list_flows, rewind_flow
     from postroom.queues.dead_letter import DeadLetter, on_buried
@@ -102,12 +102,12 @@ _DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections",
 start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO))))
 
 _LATE = {
+    "extensions.event_status": ("EventStatus", "aevent_status", "event_status"),
+    "extensions.flow": ("flow",),
     "extensions.flows.calling": ("idempotency_key",),
-    "extensions.flows.flow": ("flow",),
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.job": ("Job", "job"),
-    "operate.event_status": ("EventStatus", "aevent_status", "event_status"),
     "operate.figures": ("QueueFigures", "queue_figures"),
     "operate.flows": ("Flow", "list_flows", "rewind_flow"),
     "queues.dead_letter": ("DeadLetter", "on_buried"),
@@ -115,6 +115,10 @@ _LATE = {
     "queues.middleware": ("around_consume", "around_publish"),
 }
 """The modules that are imported on first use, with their public names."""
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 def __getattr__(name: str) -> object:

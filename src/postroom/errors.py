@@ -84,6 +84,19 @@ class NoReply(PostroomError, TimeoutError):
     """No reply came to a request. It may have run, may be running, or may never run."""
 
 
+class JobFailed(PostroomError):
+    """The event of a job or a flow has ended without a result: it is a dead letter, or it was cancelled, dropped or
+    has expired. ``reason`` says which, and has the last error of a dead letter."""
+
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class ResultTimeout(PostroomError, TimeoutError):
+    """The result of a job or a flow did not come in time. Its event is not cancelled, and may still run."""
+
+
 def did_you_mean(word: str, known: Sequence[str]) -> str:
     """Returns the end of an error message, which suggests the words of ``known`` that are closest to ``word``."""
     from difflib import get_close_matches  # for mistakes only

@@ -1,8 +1,10 @@
 """What the types of flows accept, and what they refuse: the lines that say so, and no others."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime
+from typing import assert_type
 
-from postroom import AsyncRun, Run, flow
+from postroom import AsyncRun, Queue, Run, flow, notify_flow
 
 
 def price(order: int) -> int:
@@ -27,3 +29,33 @@ async def agent(run: AsyncRun, url: str) -> int:
     pages[0].decode()
     await run.step(fetch, 7)  # refused
     return len(page) + len(pages) + await run.options(name="price").step(price, 7)
+
+
+@flow
+def nightly(run: Run) -> list[str]:
+    return [str(run.step(price, 1))]
+
+
+@flow(queue=Queue("refunds", int), timeout=60)
+def refund(run: Run, order: int) -> int:
+    """A flow remains a function, which another may call."""
+    plain: Callable[[Run, int], int] = sell
+    return plain(run, order) + sell(run, order=order) + sell(run=run, order=order) + len(sell.__name__)
+
+
+@flow(timeout="soon")  # refused
+def wrong_option(run: Run) -> None: ...
+
+
+async def calls() -> None:
+    flow_id = sell.enqueue(7)
+    assert_type(flow_id, str)
+    assert_type(sell.result(flow_id), int)
+    assert_type(await agent.aresult(await agent.with_options(delay=1).aenqueue(url="/")), int)
+    assert_type(nightly.result(nightly.enqueue()), list[str])
+    notify_flow(sell, flow_id, "paid")
+
+    sell.enqueue("7")  # refused
+    sell.enqueue()  # refused
+    nightly.enqueue(1)  # refused
+    await agent.with_options(delay=1).aenqueue(7)  # refused

@@ -1,6 +1,9 @@
 """The arguments of ``enqueue`` are checked against the signature of the job."""
 
-from postroom import event_status, job
+import asyncio
+from typing import assert_type
+
+from postroom import EventStatus, Job, event_status, job
 
 
 @job
@@ -33,3 +36,19 @@ async def calls() -> None:
     send_invite.with_options(delay=60).enqueue(user_id="7")  # refused
     await export.aenqueue(1, True)  # refused
     await export.with_options(urgent=True).aenqueue(team="1")  # refused
+
+
+async def results(event_id: str) -> None:
+    assert_type(send_invite.result(event_id, timeout=5), bool)
+    assert_type(await send_invite.aresult(event_id), bool)
+    assert_type(export.result(event_id), int)
+    assert_type(await export.aresult(event_id, timeout=5), int)
+    assert_type(await asyncio.create_task(export.aresult(event_id)), int)
+    assert_type(export.status(event_id), EventStatus)
+    assert_type(await export.acancel(event_id, running=True), bool | None)
+    declared: Job[..., bool] = send_invite
+    print(declared, event_status(export, event_id))
+
+    send_invite.result(7)  # refused
+    send_invite.result(event_id, timeout="soon")  # refused
+    export.result(event_id).upper()  # refused

@@ -12,12 +12,12 @@ from kombu.utils.encoding import ensure_bytes
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
+from postroom.publish.uncommitted import uncommitted
 
 from . import result_rows as rows
 from .chords import Chord
 from .django_setup import apply_settings
 from .result_rows import QUEUE
-from .transactions import uncommitted
 
 MIN_POLL_INTERVAL: Final = 0.002
 POLL_SHARE: Final = 0.1

@@ -26,7 +26,7 @@ from postroom.settings import CELERY_PREFIX
 from . import revocations
 from .message import TaskMessage, body_of, headers_of, properties_of
 from .queues import names
-from .transactions import send_task, uncommitted
+from .transactions import send_task, uncommitted_task
 
 log = logging.getLogger("postroom")
 
@@ -177,9 +177,11 @@ def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:
 def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
     wanted = [str(each) for each in ids]
     revocations.revoke(list(wanted), terminate)
-    for waiting in filter(None, map(uncommitted, wanted)):
-        send_task(waiting.queue, revocations.stand_in(waiting.event.body), 0, joins=True)
-        (current().database or broker()).cancel(waiting.queue, waiting.event.id, False)
+    for task_id in wanted:
+        if (waiting := uncommitted_task(task_id)) is not None:
+            queue, body = waiting
+            send_task(queue, revocations.stand_in(body), 0, joins=True)
+            (current().database or broker()).cancel(queue, task_id, False)
     for queue in queues(app):
         background_relay.of_process.settle(queue, publish_timeout())  # the task may still be in the outbox
         for task_id in wanted:

@@ -14,7 +14,7 @@ from django.utils.safestring import SafeString
 from msgspec import structs
 
 from postroom.errors import PostroomError
-from postroom.operate.event_status import EventStatus, event_status
+from postroom.extensions.event_status import EventStatus, event_status
 from postroom.operate.formatting import UNKNOWN, progress
 from postroom.wire.message import created
 

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from postroom.relay import background_relay
 from postroom.relay.drain import publish_rows
 from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source, set_for_now
+from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current, publish_timeout
 from postroom.wire.message import Message
 
@@ -72,7 +73,7 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
     if alias is not None:
         surrounded(queue, messages, lambda: _write(alias, queue, messages, delay))
     elif (read_only := _read_only_for_now(using)) is not None:
-        read_only.on_commit(partial(_publish_at_once, queue, messages, delay))
+        _on_commit(read_only, partial(_publish_at_once, queue, messages, delay), Uncommitted(queue, messages))
     else:
         _publish_at_once(queue, messages, delay)
 
@@ -160,11 +161,27 @@ def _belongs_to_test(connection: Any) -> bool:
 def _write(alias: str, queue: str, messages: Sequence[Message], delay: float) -> None:
     with _transaction(alias, queue) as transaction:
         published = insert(transaction, queue, messages, delay)
+    events = Uncommitted(queue, messages)
     if connections[alias].in_atomic_block:
         for wake in transaction.wakes:
-            connections[alias].on_commit(wake)
+            _on_commit(connections[alias], partial(wake), events)
     if published < len(messages):
-        _in_outbox(alias, queue)
+        _in_outbox(alias, queue, events)
+
+
+def _on_commit(connection: Any, callback: Callable[[], object], events: Uncommitted | None) -> None:
+    """Registers a callback that carries its events. Django forgets it at the commit, and at any rollback that undoes
+    them."""
+    vars(callback)["postroom_events"] = events
+    connection.on_commit(callback)
+
+
+def uncommitted(event_id: str) -> Uncommitted | None:
+    """Returns the publish of this event if an ``atomic()`` of this thread holds it. That of a test does not count."""
+    in_atomic = (each for each in _with_transactions(None) if each.in_atomic_block and not _belongs_to_test(each))
+    callbacks = (entry[1] for each in in_atomic for entry in reversed(each.run_on_commit))
+    found = (getattr(each, "postroom_events", None) for each in callbacks)
+    return next((each for each in found if isinstance(each, Uncommitted) and event_id in each.ids), None)
 
 
 @contextmanager
@@ -235,12 +252,12 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
     return True
 
 
-def _in_outbox(alias: str, queue: str) -> None:
+def _in_outbox(alias: str, queue: str, events: Uncommitted | None = None) -> None:
     """Arranges that a background thread publishes this queue's outbox rows after the commit."""
     _written.places.add((alias, queue))
     connection = connections[alias]
     if connection.in_atomic_block:  # outside atomic(), Django has no callback for the commit
-        connection.on_commit(partial(_committed, alias, queue))
+        _on_commit(connection, partial(_committed, alias, queue), events)
 
 
 @cache  # of those that have passed

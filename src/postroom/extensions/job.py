@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
-from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, get_type_hints, overload
+from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, overload
 
+from postroom.annotations import signature as signature_of
+from postroom.annotations import type_hint
 from postroom.errors import DeclarationError
 from postroom.queues.assign import assign_queue
 from postroom.queues.declaring import here, name_after, refuse
@@ -18,6 +20,7 @@ from postroom.wire.decodable import trouble
 
 from .enqueuer import Enqueuer, PublishOptions, check_names
 from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker
+from .observer import Observed, Observer
 from .shared_queue import add_job
 
 P = ParamSpec("P")
@@ -46,7 +49,7 @@ class JobOptions(QueueOptions[dict[str, Any]], total=False):
     retry_rules: Mapping[type[Exception], RetryRule] | None
 
 
-class Job(Protocol[P, R_co]):
+class Job(Observed[R_co], Protocol[P, R_co]):
     """A function that is decorated with ``@job``. Calling it runs it at once, in this process."""
 
     queue: Queue[dict[str, Any]]
@@ -104,6 +107,7 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
         refuse(error, here())
         return function
     Enqueuer(queue, Arguments(name, signature, queue.has_keys), {}).attach(function)
+    Observer(queue, function).attach()
     return function
 
 
@@ -126,7 +130,7 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DeclarationError(f"{what} is a generator, so calling it would run nothing: remove its yield")
     check_names(what, options, JobOptions, DeclarationError)
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     for parameter in signature.parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             raise DeclarationError(
@@ -144,13 +148,12 @@ def _signature(name: object, options: Mapping[str, Any], function: Any) -> inspe
 def _payload_type(function: Any, signature: inspect.Signature) -> Any:
     """Returns a TypedDict of the function's parameters. Raises DeclarationError if one of them cannot be JSON."""
     try:
-        hints = get_type_hints(function, include_extras=True)
+        annotations = {name: type_hint(function, name, include_extras=True) for name in signature.parameters}
     except NameError as error:
         raise DeclarationError(
             f"the annotations of job {function.__qualname__} cannot be read: {error}; they are read when the job is "
             "declared, so import what they name outside `if TYPE_CHECKING`"
         ) from error
-    annotations = {name: hints.get(name, Any) for name in signature.parameters}
     by_pydantic = any(map(_is_from_pydantic, annotations.values()))
     fields = {
         name: annotations[name] if parameter.default is parameter.empty else NotRequired[annotations[name]]

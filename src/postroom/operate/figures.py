@@ -1,13 +1,12 @@
 """``queue_figures``: what ``postroom queues`` shows, for programs."""
 
-from typing import Any
-
 from msgspec import Struct, structs
 
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.policy.report import Running
 from postroom.publish.publish import refuse_on_a_loop
-from postroom.queues.queue import Queue
+from postroom.queues import registry
+from postroom.queues.queue import QueueLike
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import broker, current
 
@@ -42,14 +41,14 @@ class QueueFigures(Struct, frozen=True):
     waiting_flows: int = 0
 
 
-def queue_figures(*queues: Queue[Any] | str) -> dict[str, QueueFigures]:
+def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     """The figures of these queues, or of all, by name. If a consumer does not answer, this takes 2 seconds.
     It imports the application's workers and Celery's tasks if only they can say which queues there are.
 
     Raises BrokerError if the broker does not answer, UnknownQueue, and PostroomError on a running event loop, and if
     nothing says which queues there are."""
     refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
-    names = [each.name if isinstance(each, Queue) else each for each in queues]
+    names = [each if isinstance(each, str) else registry.queue(each).name for each in queues]
     if not names and not broker().sees_inside:
         current().registry.import_workers()
     outboxes = look(sources())

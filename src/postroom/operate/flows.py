@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -20,7 +20,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.printable import safe
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, Queue
+from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
 from postroom.runtime import runtime
 from postroom.wire.message import Message, new_id
 
@@ -73,7 +73,7 @@ class Flow(Struct):
         return None if self.since is None else time.time() - self.since
 
 
-def list_flows(queue: Queue[Any] | str, state: StateName | None = None, limit: int = 100) -> list[Flow]:
+def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 100) -> list[Flow]:
     """Returns up to ``limit`` flows of a queue, starting with the one that has been in its state for longest.
 
     ``state`` is ``dead``, ``waiting``, ``running``, ``sleeping``, ``done`` or ``cancelled``, and by default any of
@@ -85,7 +85,7 @@ def list_flows(queue: Queue[Any] | str, state: StateName | None = None, limit: i
     return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
 
 
-def rewind_flow(queue: Queue[Any] | str, flow_id: str, step: str) -> None:
+def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
     """Runs a dead, waiting or sleeping flow again from ``step``, whose name is as ``postroom flows`` shows it. That
     step and all later ones lose their checkpoints and get new idempotency keys, so their effects happen again.
     A wait among them waits for a new notification.

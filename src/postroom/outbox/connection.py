@@ -6,13 +6,15 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.errors import OutboxError, PostroomError
+from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
-from .after_commit import wake_after_commit
+from .after_commit import is_in_transaction, wake_after_commit
 from .dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from .row_count import row_count
 from .rows import Transaction, insert, place_of
@@ -24,10 +26,33 @@ OWN_STATEMENT: Final = "postroom_statement"
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
+_uncommitted: Final[WeakKeyDictionary[Any, list[Uncommitted]]] = WeakKeyDictionary()
+"""What has been published with ``connection=``, by the transaction of SQLAlchemy's Session or Connection."""
+
 
 def write(connection: Any, queue: str, messages: Sequence[Message], delay: float) -> None:
     """Writes the messages so that they are published when the caller commits. Raises the errors of ``join``."""
-    join(connection, lambda transaction: insert(transaction, queue, messages, delay))
+
+    def act(transaction: Transaction) -> None:
+        insert(transaction, queue, messages, delay)
+        if (its := _open_in_sqlalchemy(transaction)) is not None:
+            _uncommitted.setdefault(its, []).append(Uncommitted(queue, messages))
+
+    join(connection, act)
+
+
+def uncommitted_in_sqlalchemy(event_id: str) -> Uncommitted | None:
+    """Returns the publish of this event if its ``connection=`` is of SQLAlchemy, and has not committed since."""
+    transactions = (reference() for reference in _uncommitted.keyrefs())  # a copy, because other threads add to it
+    found = (each for its in transactions if its is not None and its.is_active for each in _uncommitted[its])
+    return next((each for each in found if event_id in each.ids), None)
+
+
+def _open_in_sqlalchemy(transaction: Transaction) -> Any:
+    """Returns SQLAlchemy's transaction, or None. It has one in autocommit too, so the driver is asked."""
+    if transaction.core is None or is_in_transaction(transaction.core.connection.driver_connection) is False:
+        return None
+    return transaction.connection.get_transaction()
 
 
 def join(connection: Any, act: Callable[[Transaction], T]) -> T:

@@ -7,8 +7,8 @@ from postroom.runtime.runtime import current
 
 
 def uncommitted(event_id: str) -> Uncommitted | None:
-    """Returns the publish of this event if an open transaction of Django or SQLAlchemy holds it back. The transactions
-    of a driver's own connection are not known here."""
+    """Returns the publish of this event if an open transaction of Django or SQLAlchemy holds it back. The
+    transactions of a driver's own connection are not known here."""
     database = current().database
     found = None if database is None else database.uncommitted(event_id)
     if found is None and "sqlalchemy" in sys.modules:

@@ -15,7 +15,7 @@ from postroom.runtime.runtime import current
 
 _DECLARE: Final = (
     "postroom.queues.",
-    "postroom.extensions.flows.",
+    "postroom.extensions.flow",
     "postroom.extensions.job",
     "postroom.extensions.shared_queue",
 )

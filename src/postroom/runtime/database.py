@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec import Struct
+
 from postroom.brokers.base import ResultsTable
 from postroom.wire.message import Message
 
@@ -21,6 +23,26 @@ NAME_THE_URL: Final = (
     'its URL, as in configure(broker="postgresql://user@host/database")'
 )
 """The advice in errors about the broker ``database``."""
+
+
+class Uncommitted:
+    """A publish that waits for a commit. It has only the ids, because a transaction may publish a lot."""
+
+    __slots__ = ("__weakref__", "ids", "queue")
+
+    def __init__(self, queue: str, messages: Sequence[Message]) -> None:
+        self.queue = queue
+        self.ids = [message.id for message in messages]
+
+
+class ConnectionPool(Struct, frozen=True, array_like=True):
+    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain workers,
+    of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
+
+    enough_for: int
+    shortage: str
+    for_plain: bool
+    for_async: bool
 
 
 class Inbox(Protocol):
@@ -74,6 +96,9 @@ class ApplicationDatabase(Protocol):
     def in_transaction(self) -> bool:
         """Returns whether a publish or a cancellation on this thread would wait for a commit."""
 
+    def uncommitted(self, event_id: str) -> Uncommitted | None:
+        """Returns the latest publish of this event that waits for a commit of the caller's. It sends no query."""
+
     def prepare(self, transaction: Any) -> None:
         """Receives the ``outbox.rows.Transaction`` of a ``connection=`` before anything is written to it."""
 
@@ -115,6 +140,9 @@ class ApplicationDatabase(Protocol):
         """Returns the URL of a database that is the broker too, and whether it has been given another name, as by a
         test runner. ``using`` is empty for the default database. Raises SettingsError."""
 
+    def connection_pools(self) -> list[ConnectionPool]:
+        """Returns the pools whose size is known, without connecting."""
+
     # Recording an id once, and keeping results
 
     def inbox(self, queue: str, using: str | None) -> Inbox:
@@ -138,3 +166,9 @@ class TestRelay(Protocol):
 
     def on_loop(self, act: Callable[[], T]) -> T:
         """Calls a function where it can use the test's async connections. Raises PostroomError."""
+
+    def run_workers(self) -> None:
+        """Drains the test's queues for a caller that waits for a result. It raises no exception of a worker."""
+
+    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+        """Calls a blocking function from an async test, on a thread where it may call ``run_workers``."""

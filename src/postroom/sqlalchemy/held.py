@@ -30,6 +30,7 @@ from postroom.brokers import process_hooks
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.outbox.connection import join
 from postroom.outbox.rows import Transaction
+from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current
 from postroom.threads import start
 
@@ -52,6 +53,8 @@ class Held(Struct, eq=False):
     write: Callable[[Transaction], object]
     at_once: Callable[[], object]
     binding: Binding
+    events: Uncommitted | None = None
+    """What it publishes, unless it is a cancellation."""
     scope: Scope | None = None
     outer: list[tuple[Use, int]] = []
     """The other sessions that were open, each with its number of rollbacks."""
@@ -117,6 +120,15 @@ def _savepoints(session: Session) -> "list[weakref.ref[SessionTransaction]]":
 
 def is_holding(use: Use) -> bool:
     return bool(_events_of(use))
+
+
+def uncommitted(event_id: str, binding: Binding) -> Uncommitted | None:
+    """Returns the publish of this event if one of the caller's sessions holds it."""
+    for use in reversed(list(_held)):
+        for held in reversed(_events_of(use)):
+            if held.events is not None and event_id in held.events.ids and use in sessions.candidates(binding):
+                return held.events
+    return None
 
 
 def names() -> list[str]:

@@ -4,6 +4,7 @@ What a transaction publishes or cancels is kept in memory. A watcher tells when 
 ``commits_sqlalchemy`` has the one for SQLAlchemy, and ``commits_driver`` those for the connections of drivers.
 """
 
+import asyncio
 import logging
 import sys
 import threading
@@ -14,7 +15,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from postroom.outbox.rows import Row, Transaction
 from postroom.publish.publish import deliver
 from postroom.runtime.runtime import broker
+from postroom.runtime.worker_loop import awaited_here
 
+from .application import django_is_used
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher
 from .handed_over import HandedOver
 from .write import Write
@@ -30,7 +33,8 @@ T = TypeVar("T")
 class Commits:
     """Implements ``runtime.database.TestRelay``. Any thread may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, run_workers: Callable[[], None]) -> None:
+        self.run_workers = run_workers
         self._lock = threading.RLock()
         self._writes: list[Write] = []
         self._at_end = ExitStack()
@@ -63,6 +67,15 @@ class Commits:
 
     def on_loop(self, act: Callable[[], T]) -> T:
         return self._of_sqlalchemy().on_loop(act)
+
+    async def call_in_thread(self, act: Callable[[], T]) -> T:
+        """Calls a function on another thread, which in Django is the one that has the test's transaction."""
+        with awaited_here():
+            if django_is_used():
+                from asgiref.sync import sync_to_async
+
+                return await sync_to_async(act)()
+            return await asyncio.to_thread(act)
 
     def publish(self) -> None:
         """Publishes everything that has been committed. Raises OutboxError."""

@@ -4,7 +4,7 @@ import unittest
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from postroom.queues.queue import Queue
+    from postroom.queues.queue import QueueLike
 
     from .drained import Drained
     from .room import LiveEvent, Outcome, Room
@@ -23,7 +23,7 @@ class PostroomMixin:
         with open_room():
             return super().run(result)  # type: ignore[misc,no-any-return]
 
-    def published(self, queue: "Queue[Any] | str") -> list[Any]:
+    def published(self, queue: "QueueLike") -> list[Any]:
         return _room().published(queue)
 
     def live_events(self) -> "list[LiveEvent]":

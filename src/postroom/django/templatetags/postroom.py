@@ -11,7 +11,7 @@ from django.utils.safestring import SafeString
 from postroom.django.event_progress import address, shown
 from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
 from postroom.errors import PostroomError
-from postroom.operate.event_status import EventStatus
+from postroom.extensions.event_status import EventStatus
 from postroom.queues import registry
 from postroom.queues.queue import Queue
 

@@ -3,10 +3,11 @@
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
+from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import FlowState
 from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
@@ -14,7 +15,6 @@ from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import current
-from postroom.threads import apart
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
@@ -24,8 +24,6 @@ from .machine import Action, Buried, Dropped, token_of
 from .signals import has_flow
 from .step_key import step_key_in
 from .store import FlowStore
-
-STORE_TIMEOUT: Final = 30.0
 
 
 class Flows(Extension):
@@ -43,7 +41,7 @@ class Flows(Extension):
         return handler
 
     def has_begun(self, queue: str, message: Message) -> bool:
-        return has_flow(queue) and _off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
+        return has_flow(queue) and off_the_loop(partial(FlowStore(queue).load, message.id)) is not None
 
     def admit(self, queue: str, message: Message) -> None:
         """Drops the event of a step that has a result already, or whose flow has gone on without it."""
@@ -70,7 +68,7 @@ class Flows(Extension):
             is_interrupted = failed.kind is FailureKind.CANCELLED
             # The consumer may bury an interrupted event instead, and does so for the dashboard's "stop".
             arrived = Buried(message, "it was stopped") if is_interrupted else Dropped(message)
-            _off_the_loop(partial(_discard, queue, arrived, failure, unless_cancelled=is_interrupted))
+            off_the_loop(partial(_discard, queue, arrived, failure, unless_cancelled=is_interrupted))
 
     def on_buried(self, queue: str, message: Message) -> None:
         """Marks a buried flow as dead, and fails the step of a buried step's event. A child flow needs both."""
@@ -108,10 +106,3 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
     if h.STEP in event.headers:
         key = step_key_in(event)
         FlowStore(key.queue).fail_item(key, failure)
-
-
-def _off_the_loop(act: Callable[[], Any]) -> Any:
-    """Calls ``act`` on another thread if an event loop runs on this one, which the database must not block."""
-    import asyncio
-
-    return act() if asyncio._get_running_loop() is None else apart(act, "postroom-step", STORE_TIMEOUT)

@@ -12,7 +12,7 @@ from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.publish.at_call import joins_at_call
 from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
 from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, Queue
+from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message, check_id
@@ -35,7 +35,7 @@ REPEAT_DELAY: Final = 60.0
 
 
 def notify_flow(
-    queue: Queue[Any] | str,
+    queue: QueueLike,
     flow_id: str,
     name: str,
     value: Any = None,
@@ -60,7 +60,7 @@ def notify_flow(
 
 @joins_at_call
 async def anotify_flow(
-    queue: Queue[Any] | str,
+    queue: QueueLike,
     flow_id: str,
     name: str,
     value: Any = None,
@@ -74,7 +74,7 @@ async def anotify_flow(
     await aqueue_json_publish(_signals_of(queue), event, outbox=outbox, connection=connection)
 
 
-def _notification(queue: Queue[Any] | str, flow_id: str, name: str, value: Any, event_id: str | None) -> Notification:
+def _notification(queue: QueueLike, flow_id: str, name: str, value: Any, event_id: str | None) -> Notification:
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
@@ -101,7 +101,7 @@ def has_flow(queue: str) -> bool:
     return queue + SIGNALS_SUFFIX in current().registry.assignments
 
 
-def _signals_of(queue: Queue[Any] | str) -> str:
+def _signals_of(queue: QueueLike) -> str:
     """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
     name = registry.queue(queue).name
     if registry.assignment(name) is None or not has_flow(name):

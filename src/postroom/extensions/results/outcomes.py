@@ -1,31 +1,46 @@
-"""``keep_results``: stores what events returned, or why they were buried, for ``event_status``."""
+"""``keep_results``: stores what events returned, or why they were buried, for ``event_status`` and ``result``."""
 
 import inspect
 import logging
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
 from postroom.queues.queue import STEPS_SUFFIX
 from postroom.queues.signals import Bury
 from postroom.runtime.attempt import Attempt
-from postroom.runtime.extension import Extension, Handler
+from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 from postroom.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
 
+from .discarded import note_discarded
 from .results import Row, results, results_beside
-from .retrying import retrying_results
+from .retrying import off_the_loop, retrying_results
 from .states import ResultState
 
 log = logging.getLogger("postroom")
 
 _NOT_KEPT: Final = "its result was not kept: "
 """The beginning of the ``source`` of an event that is done, but whose result was too large."""
+
+_DISCARDED: Final = {
+    FailureKind.DROP: "it was dropped: {}",
+    FailureKind.CANCELLED: "it was cancelled while it ran",
+    FailureKind.EXPIRED: "{}",
+}
+
+
+def retention(queue: str, job: str) -> float:
+    """Returns the ``keep_results`` of the queue's worker, or of this job if jobs share the queue. 0 without any."""
+    assignment = registry.assignment(queue)
+    return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
 
 
 def kept_for(queue: str) -> bool:
@@ -79,10 +94,21 @@ class KeptResults(Extension):
 
         return keep_async if inspect.iscoroutinefunction(handler) else keep
 
+    def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
+        answer = proceed()
+        if answer and (seconds := retention(request.queue, request.job)):
+            note_discarded(request.queue, request.event_id, "it was cancelled", seconds)
+        return answer
+
+    def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
+        if failed.kind in _DISCARDED and (seconds := retention(queue, h.name_of(message.headers))):
+            reason = _DISCARDED[failed.kind].format(failed.error)
+            off_the_loop(partial(note_discarded, queue, message.id, reason, seconds))
+
     def on_buried(self, queue: str, message: Message) -> None:
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
-        if seconds := registry.assignments()[queue].for_event(message.headers).options.keep_results:
+        if seconds := retention(queue, h.name_of(message.headers)):
             retrying_results(queue).set_buried(message.id, reason, died, seconds)
 
 

@@ -9,6 +9,7 @@ from postroom.errors import BrokerError
 from postroom.policy.retry import backoff
 from postroom.queues.signals import Retry
 from postroom.runtime.attempt import running
+from postroom.threads import apart
 
 from .results import Results, results
 
@@ -17,6 +18,7 @@ T = TypeVar("T")
 RETRY_TIMEOUT: Final = 60.0
 """Seconds after which the worker gives up, and its event goes back to the queue."""
 REQUEUE_DELAY: Final = 10.0
+STORE_TIMEOUT: Final = 30.0
 
 
 def retry_while_unavailable(act: Callable[[], T]) -> T:
@@ -42,3 +44,10 @@ def retrying_results(queue: str) -> Results:
     ``retry_while_unavailable``."""
     table = results(queue).table
     return Results(lambda *call: retry_while_unavailable(lambda: table(*call)), queue)
+
+
+def off_the_loop(act: Callable[[], T]) -> T:
+    """Calls ``act`` on another thread if an event loop runs on this one, which the database must not block."""
+    import asyncio
+
+    return act() if asyncio._get_running_loop() is None else apart(act, "postroom-results", STORE_TIMEOUT)

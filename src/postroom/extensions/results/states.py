@@ -71,6 +71,6 @@ class ResultState(IntEnum):
     DONE = 2
     """``body`` is what the worker returned. If that was too large, it is ``null``, and ``source`` says so."""
     BURIED = 3
-    """``body`` is the reason of the dead letter."""
+    """``body`` is the reason of the dead letter. If ``source`` says so, it is why the event was discarded instead."""
     OPEN = 4
     """Only for Celery's tasks, whose ``body`` is always in Celery's format: any state but success."""

@@ -25,15 +25,12 @@ from .api import (
     task_enqueued,
 )
 from .calls import TaskCall, queue_for
+from .options import OPTIONS, PostroomTask
 
 log = logging.getLogger(__name__)
 
 KEEP = 7 * 86400.0
 """Seconds that results are kept, by default."""
-
-OF_QUEUES = ("backoff", "keep_details", "limit", "max_attempts", "max_bytes", "max_crashes", "rate", "search_by")
-OF_WORKERS = ("concurrency", "dedicated", "processes", "recycle_events", "recycle_memory", "timeout")
-OPTIONS = ("keep_results", "retry_rules", *OF_QUEUES, *OF_WORKERS)
 
 
 class PostroomBackend(BaseTaskBackend):
@@ -41,8 +38,9 @@ class PostroomBackend(BaseTaskBackend):
 
     OPTIONS: ``keep_results`` in seconds, and the arguments of ``Queue`` and ``assign_queue`` that are named in
     ``OF_QUEUES`` and ``OF_WORKERS``. They apply to all of its queues. ``retry_rules`` may name exceptions, because
-    settings cannot import models."""
+    settings cannot import models. A task may replace some of them: see ``PostroomTask``."""
 
+    task_class = PostroomTask
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -75,7 +73,7 @@ class PostroomBackend(BaseTaskBackend):
         call = TaskCall(task.module_path, result.args, result.kwargs, task.priority, task.run_after)
         delay = max(0.0, (task.run_after - now).total_seconds()) if task.run_after else 0.0
         with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
-            change(result, id=queue_json_publish(queue, call, delay=delay))
+            change(result, id=queue_json_publish(queue, call, delay=delay, timeout=getattr(task, "timeout", None)))
             save(result, self.keep, new=True)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
@@ -121,8 +119,10 @@ class PostroomBackend(BaseTaskBackend):
 
 class EagerBackend(ImmediateBackend):
     """Runs each task at once, inside ``enqueue``. Unlike Django's ImmediateBackend it accepts ``run_after``, and what
-    a task activates, such as a language, ends with it."""
+    a task activates, such as a language, ends with it. It accepts the options of ``PostroomTask``, and ignores
+    them."""
 
+    task_class = PostroomTask
     supports_defer = True
 
     def enqueue(

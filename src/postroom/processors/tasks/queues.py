@@ -8,8 +8,9 @@ from postroom import Queue
 from postroom.errors import WrongPayload
 
 from .api import task_backends
-from .backend import OF_QUEUES, PostroomBackend
+from .backend import PostroomBackend
 from .calls import TaskCall, queue_for
+from .options import OF_QUEUES
 from .results import check_arguments, task_at
 
 

@@ -25,9 +25,9 @@ from postroom import (
 from postroom.processors.hourly import hourly
 
 from .api import TaskContext, TaskResult, TaskResultStatus, normalize_json, task_finished, task_started
-from .backend import OF_WORKERS
 from .calls import TaskCall
 from .models import StoredResult
+from .options import OF_WORKERS, RulesOfRunningTask, running_task
 from .queues import TaskQueue, task_queues
 from .results import (
     change,
@@ -57,6 +57,7 @@ def run_task(event: TaskCall) -> None:
     if task_queue.backend.keep > 0:
         _delete_old()
     result = _started(event, meta, task_queue)
+    running_task.set(result.task)
     task_started.send_robust(type(task_queue.backend), task_result=result)
     try:
         returned = _call(result)
@@ -70,7 +71,7 @@ def run_task(event: TaskCall) -> None:
 
 for _each in task_queues.values():
     _options = {name: value for name, value in _each.backend.options.items() if name in OF_WORKERS}
-    assign_queue(_each.queue, retry_rules=_each.backend.retry_rules(), **_options)(run_task)
+    assign_queue(_each.queue, retry_rules=RulesOfRunningTask(_each.backend.retry_rules()), **_options)(run_task)
 
 
 def _check_known(event: TaskCall) -> None:
@@ -173,7 +174,7 @@ def _most_attempts(error: BaseException, task_queue: TaskQueue) -> int:
         return 1
     if isinstance(error, Retry):
         return error.max_attempts or task_queue.queue.max_attempts
-    rules = task_queue.backend.retry_rules()
+    rules = RulesOfRunningTask(task_queue.backend.retry_rules())
     rule = next((rules[kind] for kind in type(error).__mro__ if kind in rules), RetryRule())
     return 1 if rule.drop else rule.max_attempts or task_queue.queue.max_attempts
 

@@ -7,15 +7,15 @@ from importlib import import_module
 from typing import Any
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import IntegrityError, connection, connections, transaction
 from django.db.models.signals import post_save
 from django.http import HttpRequest, HttpResponse
 from django.test import Client, TestCase, TransactionTestCase, override_settings
 from django.urls import path
 
-from postroom import queue_json_publish
-from postroom.errors import OutboxError
+from postroom import job, queue_json_publish
+from postroom.errors import OutboxError, PostroomError
 from postroom.testing import PostroomMixin
 from postroom.testing.room import Room
 
@@ -23,6 +23,11 @@ pytestmark = pytest.mark.databases("sqlite", "postgres")
 
 Guest = import_module("guests.models").Guest
 committing = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@job(keep_results=60)
+def increment(number: int) -> int:
+    return number + 1
 
 
 def invite(email: str, using: str | None = None) -> None:
@@ -302,3 +307,22 @@ class InTransactionTestCase(PostroomMixin, TransactionTestCase):
             assert self.published("invites") == []
         assert [each.email for each in self.published("invites")] == ["a@x"]
         assert waiting() == 0
+
+
+@committing
+@pytest.mark.parametrize("using", ["default", "other"])
+def test_a_result_is_awaited_only_after_the_commit(postroom: Room, using: str) -> None:
+    with transaction.atomic(using):
+        with transaction.atomic(using):
+            held = increment.enqueue(1)
+        with pytest.raises(PostroomError, match="is published when this transaction commits"):
+            increment.result(held)
+        assert increment.result(increment.with_options(outbox=False).enqueue(2)) == 3
+    assert increment.result(held) == 2
+
+
+def test_the_transaction_of_a_test_holds_no_result_back(postroom: Room, db: None) -> None:
+    with transaction.atomic():
+        inner = increment.enqueue(1)
+    assert (increment.result(inner), increment.result(increment.enqueue(2))) == (2, 3)
+    assert async_to_sync(increment.aresult)(increment.enqueue(3)) == 4

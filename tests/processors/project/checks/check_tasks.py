@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
+import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import OperationalError, connection, transaction
@@ -26,6 +27,8 @@ from postroom.processors.tasks.api import (
 )
 from postroom.processors.tasks.models import StoredResult
 from postroom.processors.tasks.results import delete_old
+from postroom.runtime.runtime import broker
+from postroom.wire.headers import TIMEOUT
 
 READY, RUNNING, FAILED, SUCCESSFUL = (
     TaskResultStatus.READY,
@@ -337,3 +340,41 @@ def test_a_broken_database_is_reported(postroom: Any, monkeypatch: Any, caplog: 
     with pytest.raises(ValueError, match="not today"):
         postroom.drain()
     assert f"the result of task {result.id} cannot be stored" in caplog.text
+
+
+passes_options_on = pytest.mark.skipif(django.VERSION[:2] == (6, 0), reason="its @task takes no further options")
+
+
+@passes_options_on
+@pytest.mark.parametrize(("error", "attempts"), [("value", 5), ("key", 1), ("connection", 4)])
+def test_a_task_has_its_own_retries(postroom: Any, told: list[tuple[str, str]], error: str, attempts: int) -> None:
+    own, plain = tasks.fail_with.using(priority=0).enqueue(error), tasks.fail.enqueue()
+    assert postroom.drain(raises=False).buried == 2
+    own.refresh()
+    plain.refresh()
+    assert (own.status, len(own.errors), len(tasks.attempts), plain.attempts) == (FAILED, attempts, attempts, 3)
+    assert told.count(("finished", "FAILED")) == 2
+
+
+@passes_options_on
+def test_a_task_has_its_own_time_limit(postroom: Any) -> None:
+    result = tasks.fail_with.enqueue("value")
+    postroom.published("tasks.default")  # this simulates the commit
+    found = broker().find("tasks.default", result.id)
+    assert found is not None
+    assert found.headers[TIMEOUT] == 7
+
+
+@passes_options_on
+@pytest.mark.parametrize("backend", ["default", "eager"])
+@pytest.mark.parametrize(("options", "said"), [
+    ({"rate": "1/s"}, "give it in the backend's OPTIONS"),
+    ({"max_atempts": 1}, "did you mean 'max_attempts'"),
+    ({"max_attempts": 0}, "give a whole number from 1"),
+    ({"timeout": "1m"}, "give more than 0 seconds"),
+    ({"backoff": -1}, "give 0 to 86400 seconds"),
+    ({"retry_rules": {KeyError: 1}}, "write {ValueError: RetryRule"),
+])  # fmt: skip
+def test_wrong_options_of_a_task_are_refused(backend: str, options: dict[str, Any], said: str) -> None:
+    with pytest.raises(InvalidTask, match=said):
+        tasks.task(backend=backend, **options)(tasks.add.func)

@@ -5,9 +5,10 @@ import signal
 import time
 from typing import Any
 
+import django
 from django.utils import translation
 
-from postroom import Bury, Retry
+from postroom import Bury, Retry, RetryRule
 from postroom.processors.tasks.api import TaskContext, task
 from postroom.processors.tasks.models import StoredResult
 
@@ -90,3 +91,15 @@ def forgettable(seconds: float = 0) -> None:
 
 def no_task() -> None:
     raise AssertionError("this is no task, so it never runs")
+
+
+def fail_with(context: "TaskContext[Any, Any]", error: str) -> None:
+    attempts.append(context.attempt)
+    raise {"value": ValueError, "key": KeyError, "connection": ConnectionError}[error]("not today")
+
+
+# Django 6.0 passes no options on. The stubs know none either.
+if django.VERSION[:2] != (6, 0):
+    _rules = {KeyError: RetryRule(max_attempts=1)}
+    _with_options: Any = task
+    fail_with = _with_options(takes_context=True, max_attempts=5, backoff=0, timeout=7, retry_rules=_rules)(fail_with)

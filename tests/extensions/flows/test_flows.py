@@ -414,7 +414,7 @@ def test_what_cannot_be_a_flow_is_refused() -> None:
     for wrong in (generator, three, without):
         with pytest.raises(DeclarationError, match="cannot be a flow"):
             flow("wrong")(wrong)
-    with pytest.raises(DeclarationError, match=r"write @flow\(QUEUE\)"):
+    with pytest.raises(DeclarationError, match="cannot be a flow: its first argument is a Run"):
         flow(without)  # type: ignore[arg-type]
     with pytest.raises(DeclarationError, match="write @flow above a function that takes a Run"):
         assign_queue("wrong")(lambda run, order: None)
@@ -709,3 +709,24 @@ def test_an_async_flow_catches_the_timeout_of_its_wait(postroom: Room) -> None:
     event = queue_json_publish("patient", None)
     postroom.drain()
     assert event_status("patient", event).result == "unpaid"
+
+
+def test_a_flow_is_started_like_a_job(postroom):
+    @flow
+    def sell(run: Run, order: int = 5) -> int:
+        return order
+
+    @flow(timeout=60)
+    async def sweep(run: AsyncRun) -> str:
+        return "swept"
+
+    ids = [sell.enqueue(1), sell.enqueue(order=2), sell.with_options(delay=9).enqueue(), *sell.enqueue_many([3, 4])]
+    assert (sell.queue.name, sweep.queue.name, sell.status(ids[2]).state) == ("sell", "sweep", "delayed")
+    assert [sell.result(each) for each in ids] == [1, 2, 5, 3, 4]
+    assert sweep.result(asyncio.run(sweep.aenqueue())) == "swept"
+    with pytest.raises(WrongPayload, match=r"flow 'sell' takes one payload \(order\): .* to with_options"):
+        sell.enqueue(1, delay=9)
+    with pytest.raises(WrongPayload, match="flow 'sweep' takes no payload"):
+        sweep.enqueue(1)
+    with pytest.raises(WrongPayload, match="does not match int"):
+        sell.enqueue("one")

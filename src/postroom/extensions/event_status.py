@@ -4,20 +4,22 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.extensions.flows.record import SUSPENDED, stored_in
-from postroom.extensions.flows.signals import has_flow
-from postroom.extensions.results import outcomes
-from postroom.extensions.results.results import Row, results
-from postroom.extensions.results.states import NOT_ENDED, FlowState, ResultState
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import Queue
+from postroom.queues.queue import QueueLike
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.event import Progress
 from postroom.wire.message import may_be_id
 from postroom.wire.response import ResponseStruct
+
+from .flows.record import SUSPENDED, stored_in
+from .flows.signals import has_flow
+from .results import outcomes
+from .results.discarded import why_discarded
+from .results.results import Row, results
+from .results.states import NOT_ENDED, FlowState, ResultState
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
 
@@ -49,7 +51,7 @@ class EventStatus(ResponseStruct, frozen=True):
     result: Any = None
 
 
-def event_status(queue: Queue[Any] | str, event_id: str) -> EventStatus:
+def event_status(queue: QueueLike, event_id: str) -> EventStatus:
     """Where an event is, how far it is, and what became of it. ``event_id``: what the publish has returned.
 
     Raises UnknownQueue, BrokerError if the broker does not answer, and PostroomError on a running event loop."""
@@ -57,7 +59,7 @@ def event_status(queue: Queue[Any] | str, event_id: str) -> EventStatus:
     return _status(registry.queue(queue).name, event_id)
 
 
-async def aevent_status(queue: Queue[Any] | str, event_id: str) -> EventStatus:
+async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """``event_status`` for async code."""
     import asyncio
 
@@ -67,6 +69,17 @@ async def aevent_status(queue: Queue[Any] | str, event_id: str) -> EventStatus:
 def _status(queue: str, event_id: str) -> EventStatus:
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
+    found = known_status(queue, event_id)
+    if found is None and not broker().sees_inside:
+        with suppress(MissingQueue):
+            if outcomes.kept_for(queue) and broker().figures(queue).ready:
+                return EventStatus("ready")  # it is probably among them, because it has not ended
+        found = _in_broker(queue, event_id) or _latest_outcome(queue, event_id)  # it may have been on its way
+    return found or EventStatus("unknown")
+
+
+def known_status(queue: str, event_id: str) -> EventStatus | None:
+    """Returns the status of an event that the broker shows or that has an outcome, and otherwise None."""
     row = outcomes.outcome(queue, event_id)
     ended = _outcome(queue, event_id, row)
     if ended is not None and row is not None and (row.state in SUSPENDED or _is_ended_flow(queue, row)):
@@ -77,13 +90,7 @@ def _status(queue: str, event_id: str) -> EventStatus:
         found = None  # it is the timer of a sleep that was cancelled or rewound
     if found is not None and found.state == "dead" and ended is not None and ended.state == "done":
         found = None if _died(queue, event_id) < (row.at if row else 0.0) else found
-    found = found or _latest_outcome(queue, event_id)  # again: it may have ended meanwhile
-    if found is None and not broker().sees_inside:
-        with suppress(MissingQueue):
-            if outcomes.kept_for(queue) and broker().figures(queue).ready:
-                return EventStatus("ready")  # it is probably among them, because it has not ended
-        found = _in_broker(queue, event_id) or _latest_outcome(queue, event_id)  # it may have been on its way
-    return found or EventStatus("unknown")
+    return found or _latest_outcome(queue, event_id)  # again: it may have ended meanwhile
 
 
 def _is_ended_flow(queue: str, row: Row) -> bool:
@@ -101,7 +108,7 @@ def _latest_outcome(queue: str, event_id: str) -> EventStatus | None:
 
 
 def _outcome(queue: str, event_id: str, row: Row | None) -> EventStatus | None:
-    if row is None or row.state == FlowState.RUNNING:
+    if row is None or row.state == FlowState.RUNNING or why_discarded(row):
         return None
     if row.state in NOT_ENDED:
         return _of_flow(queue, event_id, row)
@@ -111,7 +118,7 @@ def _outcome(queue: str, event_id: str, row: Row | None) -> EventStatus | None:
         return EventStatus("done", error=f"its result cannot be read: {error}")
     if row.state == ResultState.DONE:
         return EventStatus("done", error=outcomes.why_not_kept(row), result=value)
-    return None if value is None else EventStatus("dead", error=value if isinstance(value, str) else "")
+    return EventStatus("dead", error=value if isinstance(value, str) else "")
 
 
 def _of_flow(queue: str, event_id: str, row: Row) -> EventStatus:

@@ -1,14 +1,14 @@
 """The decorator ``@flow``, which declares a flow's worker and its two companion queues."""
 
 import inspect
-from collections.abc import Callable
-from functools import cache, partial
-from typing import Any, Final, TypeVar, get_type_hints
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, partial, wraps
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from msgspec import structs
 
+from postroom.annotations import signature, type_hint
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
-from postroom.extensions.results.results import DEFAULT_RETENTION
 from postroom.queues import registry
 from postroom.queues.assign import AssignQueue, Options, assign_queue
 from postroom.queues.declaring import declares, here, name_after, refuse
@@ -16,13 +16,16 @@ from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.runtime.attempt import current_attempt
 
-from . import signals, steps
-from .calling import call_in_thread
-from .definition import Definition
-from .messages import Call, Cancellation, Notification, Signal
-from .run import AsyncRun, Run
-from .values import may_contain_sets, with_sorted_sets
-from .worker import run_async_flow, run_flow
+from .enqueuer import Enqueuer, PublishOptions
+from .flows import signals, steps
+from .flows.calling import call_in_thread
+from .flows.definition import Definition
+from .flows.messages import Call, Cancellation, Notification, Signal
+from .flows.run import AsyncRun, Run
+from .flows.values import may_contain_sets, with_sorted_sets
+from .flows.worker import run_async_flow, run_flow
+from .observer import Observed, Observer
+from .results.results import DEFAULT_RETENTION
 
 _NOT_FOR_STEPS: Final = ("using", "keep_results")
 """Options of a flow that the queue of its parallel steps does not have."""
@@ -31,16 +34,37 @@ MAX_SIGNAL_THREADS: Final = 8
 StepPayload = Call | Notification | Cancellation
 """An earlier version has sent notifications and cancellations through the queue of steps."""
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+RunType = TypeVar("RunType")
+RunType_contra = TypeVar("RunType_contra", contravariant=True)
+
+
+class FlowFunction(Observed[R_co], Protocol[RunType_contra, P, R_co]):
+    """A function that is decorated with ``@flow``. ``P`` is its parameter after the ``Run``, if it has one."""
+
+    queue: Queue[Any]
+    __name__: str
+    __qualname__: str
+
+    def __call__(self, run: RunType_contra, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    def enqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
+    async def aenqueue_many(self, payloads: Iterable[Any], /) -> list[str]: ...
+    def with_options(self, **options: Unpack[PublishOptions]) -> Enqueuer[P]: ...
 
 
 class DeclareFlow(AssignQueue, frozen=True):
     """Assigns the decorated function to a queue as a flow, which is a durable workflow. The function is called with a
     ``Run`` and the payload, and the methods of ``Run`` checkpoint its steps. An async function gets an ``AsyncRun``.
-    Publish to the queue to start a flow.
+    It gets the methods of a job: ``enqueue(payload)`` starts a flow, as does any publish to its queue.
 
-    Takes the queue or its name, and the options of ``assign_queue``. The options also apply to the queue of the
-    flow's parallel steps, which is named ``NAME.steps``. Notifications go through the queue ``NAME.signals``.
+    Takes the queue or its name, by default that of the function, and the options of ``assign_queue``. The options
+    also apply to the queue of the flow's parallel steps, which is named ``NAME.steps``. Notifications go through the
+    queue ``NAME.signals``.
     ``timeout`` is the time limit of each step. ``using`` is the database of ``Run.once``. ``keep_results`` is 7 days
     by default.
 
@@ -49,15 +73,21 @@ class DeclareFlow(AssignQueue, frozen=True):
 
     called = "flow"
 
-    def __call__(self, target: F) -> F:
+    queue: Queue[Any] | str = ""
+
+    def __call__(self, target: Callable[Concatenate[RunType, P], R]) -> FlowFunction[RunType, P, R]:
         try:
             payload = _payload_type(self, target)
         except DeclarationError as error:
             refuse(error, here())
-            return target
+        else:
+            structs.replace(self, queue=self.queue or target.__name__)._declare(target, payload)
+        return cast(FlowFunction[RunType, P, R], target)
+
+    def _declare(self, target: Callable[..., Any], payload: Any) -> None:
         name = self.queue.name if isinstance(self.queue, Queue) else self.queue
         is_async = inspect.iscoroutinefunction(target)
-        takes_payload = len(inspect.signature(target).parameters) > 1
+        takes_payload = len(signature(target).parameters) > 1
         # A retry cannot fix these errors. It can fix FlowChanged, because old and new code run during a deploy.
         rules = dict.fromkeys((DeclarationError, StepFailed, WrongPayload), RetryRule(max_attempts=1))
         rules |= {} if self.retry_rules is None else self.retry_rules
@@ -85,10 +115,54 @@ class DeclareFlow(AssignQueue, frozen=True):
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
-        return target
+        Enqueuer(registry.queue(name), _Payloads(name, target), {}).attach(target)
+        Observer(registry.queue(name), target).attach()
 
 
-flow = declares("flow")(DeclareFlow)
+class _Decorator(Protocol[P]):
+    @overload
+    def __call__(  # type: ignore[overload-overlap]  # P has a queue first, which is no function
+        self, function: Callable[Concatenate[RunType, Q], R], /
+    ) -> FlowFunction[RunType, Q, R]: ...
+    @overload
+    def __call__(self, *given: P.args, **options: P.kwargs) -> DeclareFlow: ...
+
+
+def _also_without_parentheses(declare: Callable[P, DeclareFlow]) -> _Decorator[P]:
+    @wraps(declare, updated=())
+    def declaring(*given: Any, **options: Any) -> Any:
+        declare_with: Callable[..., DeclareFlow] = declare
+        return declare_with(**options)(*given) if given and callable(given[0]) else declare_with(*given, **options)
+
+    return cast(_Decorator[P], declaring)
+
+
+flow = _also_without_parentheses(declares("flow")(DeclareFlow))
+
+
+class _Payloads:
+    """Implements ``enqueuer.Payloads`` for a flow, whose only argument is the payload itself."""
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        self._signature = inspect.Signature(list(signature(function).parameters.values())[1:])
+
+    def of_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        try:
+            call = self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            takes = "".join(f"one payload ({name})" for name in self._signature.parameters) or "no payload"
+            hint = (
+                "; give options of the publish to with_options"
+                if PublishOptions.__optional_keys__ & {*kwargs}
+                else ""
+            )
+            raise WrongPayload(f"flow {self._name!r} takes {takes}: {error}{hint}") from None
+        call.apply_defaults()
+        return call.args[0] if call.args else None
+
+    def of_item(self, item: Any) -> Any:
+        return item
 
 
 def _payload_type(given: DeclareFlow, target: Any) -> Any:
@@ -96,7 +170,7 @@ def _payload_type(given: DeclareFlow, target: Any) -> Any:
     name = getattr(target, "__qualname__", repr(target))
     if not inspect.isfunction(target) or inspect.isasyncgenfunction(target) or inspect.isgeneratorfunction(target):
         raise DeclarationError(f"{name} cannot be a flow: write a function, def {name}(run: Run, payload)")
-    parameters = list(inspect.signature(target).parameters)
+    parameters = list(signature(target).parameters)
     if not 1 <= len(parameters) <= 2:
         raise DeclarationError(
             f"{name}({', '.join(parameters)}) cannot be a flow, because that is called with a Run and the event's "
@@ -109,13 +183,16 @@ def _payload_type(given: DeclareFlow, target: Any) -> Any:
             f"queue {given.queue.name!r} has order_by or unique_by, and the event of a flow comes again and again"
         )
     try:
-        hints = get_type_hints(target)
+        first = type_hint(target, parameters[0], Run)
+    except NameError:  # ``Run`` is often imported only for type checkers
+        first = Run
+    allowed = (Run, AsyncRun, Any) if inspect.iscoroutinefunction(target) else (Run, Any)
+    if first not in allowed:
+        raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, payload)")
+    try:
+        return type_hint(target, parameters[1]) if len(parameters) == 2 else Any
     except NameError as error:
         raise DeclarationError(f"the annotations of flow {name} cannot be read: {error}") from error
-    allowed = (Run, AsyncRun, Any) if inspect.iscoroutinefunction(target) else (Run, Any)
-    if hints.get(parameters[0], Run) not in allowed:
-        raise DeclarationError(f"{name} cannot be a flow: its first argument is a Run, def {name}(run: Run, payload)")
-    return hints.get(parameters[1], Any) if len(parameters) == 2 else Any
 
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:

@@ -1,0 +1,102 @@
+"""The methods with which an event of a job or a flow is looked up, cancelled and awaited."""
+
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
+
+from postroom.publish.at_call import joins_at_call
+from postroom.publish.cancel import acancel_event, cancel_event
+from postroom.publish.publish import refuse_async, refuse_on_a_loop
+from postroom.queues.queue import Queue
+
+if TYPE_CHECKING:
+    from .event_status import EventStatus
+
+T = TypeVar("T")
+R_co = TypeVar("R_co", covariant=True)
+
+RESULT_TIMEOUT: Final = 30.0
+"""Seconds for which ``result`` waits by default."""
+
+
+class Observed(Protocol[R_co]):
+    """The methods of ``Observer`` on a function that returns ``R_co``."""
+
+    def status(self, event_id: str) -> "EventStatus": ...
+    async def astatus(self, event_id: str) -> "EventStatus": ...
+    def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
+    async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None: ...
+
+    @overload
+    def result(self: "Observed[Coroutine[Any, Any, T]]", event_id: str, timeout: float | timedelta = ...) -> T: ...
+    @overload
+    def result(self, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
+
+    @overload
+    async def aresult(
+        self: "Observed[Coroutine[Any, Any, T]]", event_id: str, timeout: float | timedelta = ...
+    ) -> T: ...
+    @overload
+    async def aresult(self, event_id: str, timeout: float | timedelta = ...) -> R_co: ...
+
+
+class Observer:
+    """Observes the events of one job or flow. Its methods import the table ``results`` and flows late, because a
+    process that only enqueues does not need them."""
+
+    def __init__(self, queue: Queue[Any], function: Callable[..., Any]) -> None:
+        self._queue = queue
+        self._function = function
+        self._name = function.__name__
+
+    def attach(self) -> None:
+        """Gives the function these methods."""
+        for method in ("status", "astatus", "cancel", "acancel", "result", "aresult"):
+            setattr(self._function, method, getattr(self, method))
+
+    def status(self, event_id: str) -> "EventStatus":
+        """Returns where the event is, and what became of it, as ``event_status`` does."""
+        from .event_status import event_status
+
+        refuse_on_a_loop(f"{self._name}.status", "astatus")
+        return event_status(self._queue, event_id)
+
+    async def astatus(self, event_id: str) -> "EventStatus":
+        """Returns what ``status`` does, in async code."""
+        from .event_status import aevent_status
+
+        return await aevent_status(self._queue, event_id)
+
+    def cancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
+        """Cancels the event, as ``cancel_event`` does."""
+        refuse_async(f"{self._name}.cancel", "acancel", connection)
+        return cancel_event(self._queue, event_id, running=running, connection=connection)
+
+    @joins_at_call
+    async def acancel(self, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
+        """Cancels like ``cancel``, from async code."""
+        return await acancel_event(self._queue, event_id, running=running, connection=connection)
+
+    def result(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+        """Waits until the event has ended, also through its retries. Returns what the function has returned, as the
+        type of its return annotation. In a test with ``postroom.testing``, it runs the workers instead of waiting.
+
+        Raises JobFailed if the event is a dead letter, or was cancelled, dropped or has expired. Raises
+        ResultTimeout, a TimeoutError, after ``timeout`` seconds, and the event may then still run. Raises BrokerError
+        instead if the broker is unavailable at that time.
+
+        Raises PostroomError at once if the job has no ``keep_results``, if the caller's own transaction holds the
+        event, or if a worker would wait for its own queue. It also does if the result was too large to keep, or does
+        not fit the annotation."""
+        from .result_wait import ResultWait
+
+        refuse_on_a_loop(f"{self._name}.result", "aresult")
+        return ResultWait(self._queue, self._function, event_id, timeout).wait()
+
+    @joins_at_call
+    async def aresult(self, event_id: str, timeout: float | timedelta = RESULT_TIMEOUT) -> Any:
+        """Waits like ``result``, but occupies no thread between its queries. Cancel it to stop waiting, which does
+        not cancel the event."""
+        from .result_wait import ResultWait
+
+        return await ResultWait(self._queue, self._function, event_id, timeout).wait_async()

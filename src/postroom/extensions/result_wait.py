@@ -1,0 +1,171 @@
+"""Waits for the result of a job or a flow, and converts it to the type of the function's return annotation.
+
+Each poll reads one row of the table ``results``. The broker is asked only when that row has an outcome, because the
+event may have been requeued or its transaction may not have committed yet, and once more at the timeout.
+"""
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Final
+
+from postroom.annotations import type_hint
+from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
+from postroom.publish.uncommitted import uncommitted
+from postroom.queues.queue import STEPS_SUFFIX, Queue
+from postroom.runtime.attempt import running
+from postroom.runtime.runtime import broker, current
+from postroom.wire.codec import BadBody, name_of
+from postroom.wire.message import may_be_id
+
+from .event_status import EventStatus, known_status
+from .flows.signals import has_flow
+from .flows.values import ValueType
+from .results import outcomes
+from .results.discarded import why_discarded
+from .results.results import Row, results
+from .results.states import ENDED, FlowState
+
+POLL_SHARE: Final = 0.2
+"""A caller sleeps for this share of the time that it has waited, within the following bounds in seconds."""
+MIN_POLL_INTERVAL: Final = 0.02
+MAX_POLL_INTERVAL: Final = 1.0
+
+_OUTCOMES: Final = (*ENDED, FlowState.DEAD)
+"""The states of a row with an outcome. An ended flow has the same integers as the result of a job."""
+
+_STILL: Final = {
+    "ready": "it waits for a worker; check that a consumer runs",
+    "delayed": "it is not due yet, or waits for its next attempt",
+    "running": "it is still running",
+    "waiting": "it waits for its steps or for a notification",
+}
+
+
+class ResultWait:
+    """One call of ``result`` or ``aresult``, whose exceptions it raises."""
+
+    def __init__(
+        self, queue: Queue[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
+    ) -> None:
+        self._queue, self._function, self._id = queue.name, function, event_id
+        kind = "flow" if has_flow(queue.name) else "job"
+        name = f"{kind} {queue.job or queue.name!r}"
+        self._what = f"the event {event_id} of {name}"
+        self._timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if not isinstance(self._timeout, int | float) or not self._timeout >= 0:
+            raise PostroomError(f"timeout {timeout!r} for a result of {name}: give seconds or a timedelta, from 0")
+        if kind == "job" and not outcomes.retention(queue.name, queue.job):
+            raise PostroomError(f"{name} keeps no result: give the seconds to keep it, as in @job(keep_results=3600)")
+        if not may_be_id(queue.name, event_id):
+            raise PostroomError(f"{event_id!r:.80} is no id of {name}: pass what enqueue has returned")
+        if (held := uncommitted(event_id)) is not None and held.queue == queue.name:
+            raise PostroomError(
+                f"{self._what} is published when this transaction commits, so its result cannot come before: wait "
+                "after the commit, or enqueue it with with_options(outbox=False)"
+            )
+        self._began = time.monotonic()
+
+    def wait(self) -> Any:
+        if (test := current().test_relay) is not None:
+            return self._in_test(test.run_workers)
+        while (row := self._poll()) is None:
+            time.sleep(self._pause())
+        return self._value(row)
+
+    async def wait_async(self) -> Any:
+        import asyncio
+
+        if (test := current().test_relay) is not None:
+            return await test.call_in_thread(self.wait)
+        while (row := await asyncio.to_thread(self._poll)) is None:
+            await asyncio.sleep(self._pause())
+        return self._value(row)
+
+    def _in_test(self, run_workers: Callable[[], None]) -> Any:
+        """Runs the workers if the event has not ended. Waiting any longer would change nothing."""
+        if self._look(is_last=False) is None:
+            self._refuse_own_queue()
+            run_workers()
+        row = self._look(is_last=True)
+        assert row is not None
+        return self._value(row)
+
+    def _poll(self) -> Row | None:
+        """Returns what ``_look`` does. An unavailable broker is tried again until the timeout."""
+        is_last = time.monotonic() - self._began >= self._timeout
+        results(self._queue)  # raises Unsupported if there is no table, which waiting would not change
+        try:
+            row = self._look(is_last)
+        except BrokerError as error:
+            if error.permanent or is_last:
+                raise
+            return None
+        if row is None:
+            self._refuse_own_queue()
+        return row
+
+    def _pause(self) -> float:
+        waited = time.monotonic() - self._began
+        return max(0.0, min(max(MIN_POLL_INTERVAL, waited * POLL_SHARE), MAX_POLL_INTERVAL, self._timeout - waited))
+
+    def _look(self, is_last: bool) -> Row | None:
+        """Returns the row of an event that is done. Raises JobFailed if it has ended otherwise. If it has not ended,
+        this returns None, or with ``is_last`` raises ResultTimeout."""
+        row = outcomes.outcome(self._queue, self._id)
+        if not is_last and (row is None or row.state not in _OUTCOMES):
+            return None
+        status = known_status(self._queue, self._id)
+        if status is not None and status.state == "dead":
+            raise JobFailed(f"{self._what} has failed: {status.error}", status.error)
+        if status is None or status.state == "done":
+            row = outcomes.outcome(self._queue, self._id)  # again, because it may have ended meanwhile
+            if row is not None and row.state == FlowState.DONE:
+                return row
+            if row is not None and (reason := why_discarded(row)):
+                raise JobFailed(f"{self._what} has no result: {reason}", reason)
+        if is_last:
+            raise ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(status)}")
+        return None
+
+    def _when(self) -> str:
+        return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's workers have run"
+
+    def _refuse_own_queue(self) -> None:
+        if (attempt := running.get()) is not None and attempt.queue in (self._queue, self._queue + STEPS_SUFFIX):
+            raise PostroomError(
+                f"a worker of queue {attempt.queue!r} cannot wait for {self._what}, which may need that worker: "
+                "call the function directly, give the job another queue, or use the steps of a flow"
+            )
+
+    def _value(self, row: Row) -> Any:
+        if why := outcomes.why_not_kept(row):
+            raise PostroomError(f"{self._what} is done, but {why}")
+        try:
+            annotation = type_hint(self._function, "return")
+            value_type = ValueType(annotation)
+        except (NameError, DeclarationError) as error:
+            raise PostroomError(
+                f"{self._what} is done, but its return annotation cannot be used: {error}. Its status has the result "
+                "as JSON"
+            ) from error
+        try:
+            return value_type.decode(row.body, "")
+        except BadBody as error:
+            raise PostroomError(
+                f"{self._what} is done, but its result does not fit the annotation {name_of(annotation)}: {error}. "
+                "Its status has the result as JSON"
+            ) from error
+
+
+def _whereabouts(status: EventStatus | None) -> str:
+    """Returns what is known about an event that has no outcome."""
+    if status is not None and status.state in _STILL:
+        return _STILL[status.state] + (f" (the last attempt failed with {status.error})" if status.error else "")
+    unseen = (
+        "it is not in its queue" if broker().sees_inside else "it may wait in its queue, which RabbitMQ cannot show"
+    )
+    return (
+        f"{unseen}. It may be in an open transaction or in the outbox, it may have been cancelled or deleted, its "
+        "result may have expired, or the id may be wrong"
+    )
