@@ -25,7 +25,7 @@ def _about(findings: list[dict[str, Any]], text: str) -> dict[str, Any]:
 
 
 def test_a_healthy_set_up(project: Project) -> None:
-    project.ok("publish", project.idle, "1")
+    project.ok("declare", project.idle)
     process = project.start("process_queue", "--all")
     try:
         # Before the consumer has made its queue, RabbitMQ has none to tell of.
@@ -50,7 +50,7 @@ def test_a_healthy_set_up(project: Project) -> None:
 
 
 def test_what_needs_a_hand_is_named_with_its_remedy(project: Project) -> None:
-    project.ok("publish", project.idle, "1")
+    project.ok("declare", project.idle)
     project.bury(13)
     project.ok("publish", project.invites, TEAM_7)
     findings = _findings(project, status=1)

@@ -30,9 +30,9 @@ from .formatting import counted
 from .import_application import load
 from .listing import ListedQueue, in_broker
 from .outbox import Outbox, look
-from .problems import Problem, ProblemFinder
+from .problems import Problem, ProblemFinder, not_checked
 from .queue_names import known
-from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, judged
+from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, is_abandoned, judged
 
 SLOW = 2.0  # seconds for an answer of the broker
 OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
@@ -216,6 +216,8 @@ def queues(broker: Broker) -> Iterator[Finding]:
         elif not any(each.queue == state.queue for each in found):
             yield from _without_problem(state)
     yield from (_finding(each, None) for each in found if each.subject not in names)
+    if registry.queues() and (gaps := not_checked(broker)):  # without an application, ``diagnose`` has warned
+        yield ok("queues", gaps)
 
 
 def _finding(found: Problem, state: ListedQueue | None) -> Finding:
@@ -229,7 +231,7 @@ def _finding(found: Problem, state: ListedQueue | None) -> Finding:
         idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not (
             state.figures and state.figures.ready
         )
-        is_foreign = state.queue not in registry.assignments() and state.error is None
+        is_foreign = not (state.queue in registry.assignments() or state.error or is_abandoned(state.figures))
         is_grave &= not (idle or is_foreign)
     remedy = f"postroom help {found.state.value}" if found.next == "postroom doctor" else found.next
     return (problem if is_grave else warning)(about, found.sentence(private=True), remedy)

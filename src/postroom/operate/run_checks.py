@@ -6,10 +6,11 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from postroom.brokers.base import Broker, Figures
-from postroom.errors import PostroomError
+from postroom.brokers.stream import is_stream
+from postroom.errors import BrokerError, PostroomError
 from postroom.policy import checks
 from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.queues import registry
@@ -23,6 +24,11 @@ from .queue_names import OVERDUE_NEXT, check, known, overdue
 
 LATE = (30.0, 120.0)
 """Seconds in the outbox from which an event is a warning, and critical."""
+
+SAMPLE_AGE: Final = 10.0
+"""Seconds for which the figures of queues without a worker may be old, so that RabbitMQ is not asked for each one."""
+
+WITHOUT_WORKER_NEXT: Final = "postroom help no-consumers"
 
 ALL_CONSUMERS = "all consumers"
 """The subject of the status that says that no consumer can be asked."""
@@ -66,24 +72,47 @@ class CheckResult(Struct):
 
 
 def read(broker: Broker, queues: list[str]) -> Listing:
-    """Returns the state of these queues, or of all that have a worker. Raises BrokerError if the broker cannot be
-    reached, and UnknownQueue."""
+    """Returns the state of these queues, or of all that have a worker or are abandoned. Raises BrokerError if the
+    broker cannot be reached, and UnknownQueue."""
     for queue in queues:
         check(broker, queue)
     broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
-    names = queues or list(registry.assignments()) or known(broker)
-    return in_broker(broker, names, starting=names)
+    assigned = registry.assignments()
+    if queues or not assigned:
+        names = queues or known(broker)
+        return in_broker(broker, names, starting=names)
+    others = [name for name in known(broker) if name not in assigned and not is_stream(name)]
+    sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
+    names = [*assigned, *(name for name, its in sampled.items() if is_abandoned(its))]
+    listed = in_broker(broker, names, starting=names)
+    listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
+    return listed
+
+
+def is_abandoned(figures: Figures | BrokerError | None) -> bool:
+    """Returns whether old events wait for no consumer, which is a problem even if the queue has no known worker."""
+    return isinstance(figures, Figures) and checks.abandoned(
+        figures.ready, figures.oldest, figures.consumers, figures.paused
+    )
+
+
+def level_without_worker(state: ListedQueue) -> Level:
+    """Returns the level of an abandoned queue. It is only a warning if the broker does not know the events' age,
+    because another program may be about to take them."""
+    return Level.WARNING if state.figures is None or state.figures.oldest is None else Level.CRITICAL
 
 
 def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bounds_of: BoundsOf) -> CheckResult:
     """Checks what ``read`` has returned for ``queues``. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
     BrokerError."""
-    outcome = CheckResult([], [])
+    outcome, assigned = CheckResult([], []), registry.assignments()
     for state in with_flows(broker, listed).queues:
         bounds = bounds_of(state.queue)
         for status in judged(state, JUDGES[what], bounds):
             if listed.silenced and status.state is CheckState.NO_ANSWER:
                 status = Status(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
+            if status.state is CheckState.NO_CONSUMERS and not queues and assigned and state.queue not in assigned:
+                status = structs.replace(status, level=level_without_worker(state), next=WITHOUT_WORKER_NEXT)
             outcome.statuses.append(status)
         if state.figures is not None:
             outcome.measures += _measures(what, state, state.figures, bounds)

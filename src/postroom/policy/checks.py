@@ -9,6 +9,7 @@ from .failures import MANY, Failure, always_failing, needs_newer_code
 from .report import Running, WorkerReport, backlog, pooled, stranger, time_to_clear
 
 LONG = 3600.0  # seconds that an event without a time limit may run before it causes a warning
+ABANDONED = 10.0  # seconds after which events without a consumer are a problem, although no worker is known
 UNRELAYED = 60.0  # seconds after which an event should have left its outbox, which it normally does at once
 
 
@@ -103,6 +104,12 @@ def consumers(seen: Seen) -> Judgement:
     if seen.paused:  # on RabbitMQ no consumer is subscribed then
         return Judgement(Level.WARNING, CheckState.PAUSED)
     return _unconsumed(seen) if _deserted(seen) else Judgement(Level.OK, CheckState.FINE)
+
+
+def abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
+    """Returns whether old events wait in a queue that nobody consumes. ``oldest`` is the age of the oldest one. If
+    the broker does not know it, every event counts as old."""
+    return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED)
 
 
 def letters(seen: Seen, bounds: Bounds) -> Judgement:

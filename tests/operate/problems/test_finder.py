@@ -117,3 +117,25 @@ def test_a_source_that_cannot_be_read_is_not_green(broker: Broker, monkeypatch: 
     (problem,) = found(broker)
     assert (problem.level, problem.subject) == (Level.UNKNOWN, "metrics")
     assert "access refused" in problem.what
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_problem"),
+    [
+        ({}, True),
+        ({"oldest": None}, True),
+        ({"oldest": 2.0}, False),
+        ({"consumers": 1}, False),
+        ({"paused": True}, False),
+        ({"ready": 0, "oldest": None}, False),
+    ],
+    ids=str,
+)
+def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
+    broker: Broker, changes: dict[str, Any], is_problem: bool
+) -> None:
+    assign_queue("q")(lambda _: None)
+    figures = Figures(ready=4, in_hand=0, delayed=0, dead=3, consumers=0, oldest=60.0, paused=False)
+    listed = Listing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
+    states = [each.state for each in ProblemFinder(broker).of_queues(listed)]
+    assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])

@@ -8,8 +8,10 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.request import HTTPCookieProcessor, build_opener
 
+import pytest
+
 from postroom.brokers.connect import connect
-from testbed.rabbit import free_ports
+from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE
 from tests import forked
 from tests.forked import Process
@@ -150,3 +152,45 @@ def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # no
             assert any(its == queue and words in what for its, what, _ in of_check)
         eventually(lambda: bool(webhook.told), consumer)
         assert webhook.told == [(local.invites, "often-failing")]  # a short pause sends no alert
+
+
+def test_all_report_a_queue_that_the_application_does_not_know(
+    project: Project,
+    webhook: Webhook,  # noqa: F811
+    request: pytest.FixtureRequest,
+) -> None:
+    on_rabbitmq = project.broker.startswith("amqp")  # which does not tell how old an event is
+    level, in_doctor = ("WARNING", "warning") if on_rabbitmq else ("CRITICAL", "problem")
+    if on_rabbitmq:
+        node = request.getfixturevalue("rabbit_node")
+        project.broker = project.environment["POSTROOM_BROKER"] = node.add_vhost(project.invites)
+        project.environment["POSTROOM_MANAGEMENT"] = node.management_url
+    project.ok("declare")
+    edit(project, "__init__", "", "from postroom.policy import checks\nchecks.ABANDONED = 0.0\n")
+    enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
+    assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
+    project.environment["POSTROOM_ALERTS"] = webhook.address
+    what = "nobody consumes it, 1 event waiting, and this application has no worker for it"
+    with running(project, "process_queue", "--all") as consumer:
+        eventually(lambda: project.look(project.invites).consumers == 1, consumer)
+        eventually(lambda: f"PROBLEMS {level} - refund: {what}" in check(project).out, consumer)
+        assert f"CONSUMERS {level} - refund: " in check(project, "consumers").out
+        findings = [json.loads(line) for line in project.command("doctor", "--json").out.splitlines()]
+        assert [each["level"] for each in findings if what in each["what"]] == [in_doctor]
+        eventually(lambda: what in first_page(project), consumer)
+        page = first_page(project)
+        assert "no consumers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
+        eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
+
+
+@pytest.mark.rabbitmq
+def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
+    project = Project(tmp_path, rabbit_node.add_vhost(tmp_path.name))
+    gap = "queues that the application does not declare were not checked"
+    project.ok("declare")
+    with consuming(project):
+        assert f"no problems in 1 queue; {gap}" in check(project).out
+        assert gap in project.command("doctor").out
+        assert gap in first_page(project)
+        project.environment["POSTROOM_MANAGEMENT"] = rabbit_node.management_url
+        assert "no problems in 1 queue |" in check(project).out

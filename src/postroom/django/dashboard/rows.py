@@ -16,7 +16,7 @@ from postroom.consumer.metrics_records import Outcomes
 from postroom.operate.formatting import UNKNOWN, count, counted, span
 from postroom.operate.listing import NOT_MADE, ListedQueue
 from postroom.operate.metrics import MetricsReader
-from postroom.operate.problems import Problem, not_checked
+from postroom.operate.problems import Problem
 from postroom.policy.checks import CheckState
 from postroom.runtime.runtime import settings as current_settings
 
@@ -62,7 +62,7 @@ def verdict(snapshot: Snapshot) -> str:
         return "The broker cannot be used."
     if not snapshot.problems:
         queues = len(snapshot.listing.queues)
-        fine = "; ".join(filter(None, (f"No problems in {counted(queues, 'queue')}", not_checked())))
+        fine = "; ".join(filter(None, (f"No problems in {counted(queues, 'queue')}", snapshot.not_checked)))
         return f"{fine}." if queues else "There are no queues yet."
     consumers = sum(state.figures.consumers for state in snapshot.listing.queues if state.figures)
     if snapshot.problems[0].state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not consumers:
@@ -101,6 +101,8 @@ def queue_row(state: ListedQueue, problem: Problem | None, history: MetricsReade
         level, status = "neutral", "not used yet"
     elif figures.paused:
         level, status = "warning", "paused"
+    elif figures.ready and not figures.consumers and not figures.in_hand:
+        level, status = "neutral", "waiting"
     else:
         busy = figures.ready or figures.in_hand or state.put_off or (figures.rate or 0.0) >= BUSY_RATE
         level, status = ("ok", "working") if busy else ("neutral", "idle")

@@ -14,7 +14,7 @@ from postroom.operate.background import Refreshed
 from postroom.operate.import_application import what_and_where
 from postroom.operate.listing import Listing, listing, with_flows
 from postroom.operate.metrics import MetricsReader
-from postroom.operate.problems import Problem, ProblemFinder
+from postroom.operate.problems import Problem, ProblemFinder, not_checked
 from postroom.policy.checks import CheckState, Level
 from postroom.runtime import runtime
 
@@ -32,13 +32,15 @@ PAGE_TIMEOUT: Final = 0.2
 
 class Snapshot(Struct, frozen=True):
     """The state of all queues. ``away``: why the broker is unavailable; then ``listing`` is empty. ``problems``:
-    the worst first. ``attempts``: how many each queue had in the last hour. ``at``: the local time of day."""
+    the worst first. ``attempts``: how many each queue had in the last hour. ``at``: the local time of day.
+    ``not_checked``: what the problems cannot cover."""
 
     away: str
     listing: Listing
     problems: list[Problem]
     attempts: dict[str, int]
     at: str
+    not_checked: str = ""
 
 
 class Watch:
@@ -73,7 +75,8 @@ class Watch:
             problems.insert(0, Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", away, "postroom doctor"))
         if self._workers is not None:
             problems.insert(0, self._workers)
-        return Snapshot(away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S"))
+        gaps = "" if problems else not_checked(self.broker)
+        return Snapshot(away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S"), gaps)
 
 
 _watch: Watch | None = None

@@ -40,8 +40,8 @@ class ProblemFinder:
     """Finds the problems of an application. Keep one for as long as the process runs, because it caches what is
     expensive to read. Only one thread may use it at a time.
 
-    If the application is imported, queues without one of its workers are left out. If not, all queues are checked,
-    and ``not_checked`` says what is missing."""
+    If the application is imported, a queue without one of its workers is a problem only if it is abandoned. If not,
+    all queues are checked alike. ``not_checked`` says what is missing."""
 
     def __init__(self, broker: Broker, bounds_of: run_checks.BoundsOf = run_checks.declared_bounds) -> None:
         self._broker = broker
@@ -96,6 +96,9 @@ class ProblemFinder:
             pauses = audit.pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
         for state in states.values():
             found += self._of_queue(state, bool(listed.silenced), pauses.get(state.queue), found)
+        for state in listed.queues:
+            if state.queue not in states:
+                found += queues.without_worker(state)
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
         return [*found, *queues.growing_memory(list(states.values()))]
 
@@ -138,11 +141,20 @@ class ProblemFinder:
         return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
 
 
-def not_checked() -> str:
-    """Returns a sentence about what the list cannot cover in this process, or an empty string."""
-    if settings().app is not None or registry.assignments() or current().database is not None:
-        return ""
-    return "schedules and the application's database were not checked, because no application is named with --app"
+def not_checked(broker: Broker | None) -> str:
+    """Returns what the list cannot cover in this process, or an empty string. ``broker`` is None if only certain
+    queues were asked for."""
+    gaps = []
+    if settings().app is None and not registry.assignments() and current().database is None:
+        gaps.append(
+            "schedules and the application's database were not checked, because no application is named with --app"
+        )
+    if broker is not None and not broker.sees_inside and not broker.queues():
+        gaps.append(
+            "queues that the application does not declare were not checked, because RabbitMQ lists them only through "
+            "its management API (the setting management)"
+        )
+    return "; ".join(gaps)
 
 
 def _is_paused(state: ListedQueue) -> bool:

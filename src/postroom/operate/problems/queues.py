@@ -13,7 +13,7 @@ from postroom.history.attempt import values_of
 from postroom.operate.audit import Entry
 from postroom.operate.formatting import clipped, counted, per_second, span, with_name
 from postroom.operate.listing import ListedQueue
-from postroom.operate.run_checks import judged
+from postroom.operate.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
 from postroom.policy import checks, cut_offs
 from postroom.policy.backlog import Minute, Slowdown, causes, much_slower
 from postroom.policy.checks import SEVERITY, Bounds, CheckState, Level
@@ -53,6 +53,17 @@ def _count(state: ListedQueue, kind: CheckState) -> int:
     if state.figures is None:
         return 0
     return state.figures.dead if kind is CheckState.DEAD_LETTERS else backlog(state.figures.ready, state.reports)
+
+
+def without_worker(state: ListedQueue) -> Iterator[Problem]:
+    """Yields a problem if a queue for which the application has no worker is abandoned. Anything else about such a
+    queue concerns the application that consumes it."""
+    if not is_abandoned(state.figures):
+        return
+    for problem in of_checks(state, Bounds(), silenced=False):
+        if problem.state is CheckState.NO_CONSUMERS:
+            what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
+            yield structs.replace(problem, level=level_without_worker(state), what=what, next=WITHOUT_WORKER_NEXT)
 
 
 def failing_often(state: ListedQueue) -> Iterator[Problem]:
