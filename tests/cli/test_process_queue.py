@@ -42,7 +42,7 @@ def test_ctrl_c_stops_it_as_sigterm_does(local: Project) -> None:
         process.kill()
     assert process.returncode == 0, err
     assert "Traceback" not in err
-    assert err.count(f"no worker here for {local.idle}: workers are found in the workers.py") == 1
+    assert err.count(f"no worker here for {local.idle}: workers are found in the jobs.py") == 1
 
 
 def test_mistakes(local: Project) -> None:
@@ -51,7 +51,7 @@ def test_mistakes(local: Project) -> None:
     assert f"did you mean '{local.invites}'?" in unknown.err
     idle = local.command("process_queue", "--queue", local.idle)
     assert idle.status == 1
-    assert f"no worker here for {local.idle}: workers are found in the workers.py" in idle.err
+    assert f"no worker here for {local.idle}: workers are found in the jobs.py" in idle.err
     assert local.command("process_queue").status == 2
     assert local.command("process_queue", "--all", "--grace", "-1").status == 2
     memory = local.command("process_queue", "--all", "--broker", "memory://")
@@ -61,7 +61,10 @@ def test_mistakes(local: Project) -> None:
     workers.rename(workers.with_name("tasks.py"))  # as Celery calls it
     idle = local.command("process_queue", "--all")
     assert idle.status == 1
-    assert "with @job or @assign_queue, in the workers.py of an installed Django app, or in the module" in idle.err
+    assert (
+        "with @job or @assign_queue, in the jobs.py or workers.py of an installed Django app, or in the module"
+        in idle.err
+    )
     for refused in (idle, local.command("run"), local.command("deploy", "systemd")):
         assert "--app shop:create_app" in refused.err
     del local.environment["POSTROOM_APP"]

@@ -219,3 +219,64 @@ def test_an_app_of_ours_that_was_added_without_its_migration(tmp_path: Path) -> 
 def test_migrate_does_not_say_that_it_should_be_run(tmp_path: Path) -> None:
     status, told = Site(tmp_path, {}).python("-m", "django", "migrate", "-v0")
     assert (status, told) == (0, "")
+
+
+def a_job(name: str, decorator: str = "from postroom import job\n@job") -> str:
+    return f"{decorator}\ndef {name}() -> None: ...\n"
+
+
+SHARED = "from postroom import job\n@job(queue='github')"
+SCATTERED = {
+    "store/__init__.py": "",
+    # Consumers import these.
+    "store/jobs.py": "from . import indirect\n" + a_job("in_jobs", SHARED),
+    "store/tasks.py": a_job("in_tasks"),
+    "store/indirect.py": "def later():\n    import store.lazy\n" + a_job("indirect"),
+    "store/models.py": a_job("in_models"),
+    "store/signals.py": a_job("in_signals"),
+    "store/apps.py": (
+        "from django.apps import AppConfig\nclass Config(AppConfig):\n    name = 'store'\n"
+        "    def ready(self):\n        from . import signals\n"
+    ),
+    # They do not import these.
+    "store/views.py": a_job("in_views"),
+    "store/shared.py": a_job("shares", SHARED),
+    "store/common.py": "import postroom\ndef task(function):\n    return postroom.job(function)\n",
+    "store/wrapped.py": a_job("wrapped", "from .common import task\n@task"),
+    "store/lazy.py": a_job("lazy"),
+    "store/tests.py": a_job("in_tests"),
+    "store/urls.py": "from . import indirect, models, shared, signals, tasks, views, wrapped\nurlpatterns = []\n",
+    "site_urls.py": "from django.urls import include, path\nurlpatterns = [path('', include('store.urls'))]\n",
+    # These are something else.
+    "jobs/__init__.py": "",
+    "jobs/tasks.py": "from no_such_library import job\n@job\ndef theirs(): ...\n",
+    "jobs/jobs/hourly.py": "raise SystemExit('it was imported')\n",
+}
+
+
+@pytest.mark.parametrize("first", ["site_urls", "postroom.django.project"])
+def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first: str) -> None:
+    """Django runs its checks in any order, so the URLs may be imported before the workers or after them."""
+    site = Site(tmp_path, SCATTERED, PROJECT_URLS="site_urls")
+    check = "from django.core.management import call_command; call_command('check')"
+    status, told = site.python("-c", f"import django; django.setup(); import {first}, store.tests; {check}")
+    assert status == 0, told
+    named = re.findall(r"W016\) store\.(\S+) would never run", told)
+    assert sorted(named) == ["lazy.lazy", "shared.shares", "views.in_views", "wrapped.wrapped"]
+    assert told.count("(postroom.") == 4
+    assert f"{tmp_path}/store/views.py:2: (postroom.W016) store.views.in_views would never run, because" in told
+    assert "or add `import store.views` to a workers.py" in told
+
+
+def test_consumers_find_the_jobs_and_tasks_of_an_app(tmp_path: Path) -> None:
+    names = "from postroom.queues import registry; sys.exit(' '.join(registry.assignments()))"
+    _, told = Site(tmp_path, SCATTERED).python("-c", f"import sys, postroom.django.project; {names}")
+    assert {"github", "in_tasks", "indirect", "in_models", "in_signals"} <= set(told.split())
+    assert not {"in_views", "lazy", "wrapped"} & set(told.split())
+
+
+def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> None:
+    site = Site(tmp_path, {"store/__init__.py": "", "store/jobs.py": a_job("send") + "mistyped\n"})
+    status, told = site.python("-m", "django", "check")
+    assert status == 1
+    assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in told

@@ -1,4 +1,4 @@
-"""The forms in which an application can be named."""
+"""The forms in which an application can be named, and which of its modules are imported."""
 
 import sys
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ import pytest
 
 from postroom import configure
 from postroom.errors import DeclarationError
-from postroom.queues import discovery
+from postroom.queues import discovery, registry
 
 SOURCE = """
 calls = []
@@ -29,8 +29,8 @@ def _application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
     (tmp_path / "kiosk/workers.py").write_text("import kiosk; kiosk.calls.append('workers')")
     monkeypatch.syspath_prepend(tmp_path)
     yield
-    for name in ("kiosk", "kiosk.workers"):
-        sys.modules.pop(name, None)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "kiosk"]:
+        del sys.modules[name]
 
 
 @pytest.mark.parametrize(
@@ -68,3 +68,86 @@ def test_a_web_process_or_a_test_does_not_call_the_factory_again() -> None:
 def test_mistakes(app: str, why: str) -> None:
     with pytest.raises(DeclarationError, match=why):
         discovery.load(app)
+
+
+SEND = "def send() -> None: ...\n"
+JOB = f"from postroom import job\n@job\n{SEND}"
+FOREIGN = "raise SystemExit('it was imported')\n"
+COMMON = """
+from functools import partial
+import postroom
+from postroom import job
+patient = partial(job, max_attempts=9)
+def logged(function):
+    return patient(function)
+def late(function):
+    from postroom import job as late
+    return late(function)
+def cached(function):
+    return cached(function)
+def create_app():
+    postroom.lifespan(print)
+"""
+
+
+def write(folder: Path, files: dict[str, str]) -> None:
+    for name, text in {"common.py": COMMON, **files}.items():
+        (folder / "kiosk" / name).parent.mkdir(exist_ok=True)
+        (folder / "kiosk" / name).write_text(text)
+
+
+@pytest.mark.usefixtures("own_registry")
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"jobs.py": JOB},
+        {"tasks.py": JOB},
+        {"jobs/__init__.py": "", "jobs/mail.py": JOB, "jobs/script.py": FOREIGN, "jobs/tests.py": JOB + FOREIGN},
+        {"jobs/mail.py": JOB},
+        {"jobs.py": "from .mail import send\n__all__ = ['send']", "mail.py": JOB},
+        {"tasks.py": f"import postroom as p\n@p.job(max_attempts=2)\n{SEND}"},
+        {"tasks.py": f"from postroom import *\n{SEND}send = job(send)"},
+        {"tasks.py": "from postroom import Run, flow\n@flow('send')\ndef send(run: Run, event: int) -> None: ..."},
+        {"jobs.py": "from postroom import assign_queue\n@assign_queue('send')\ndef send(event: int) -> None: ..."},
+        {"jobs.py": "from postroom import job\ndef make(name):\n    job(name)(lambda: None)\nmake('send')"},
+        {"tasks.py": f"from .common import (\n    job,\n)\n@job\n{SEND}"},
+        {"tasks.py": f"from kiosk.common import patient as task\n@task\n{SEND}"},
+        {"tasks.py": f"from . import common\n@common.logged\n{SEND}"},
+        {"tasks.py": f"import kiosk.common\n@kiosk.common.late\n{SEND}"},
+    ],
+    ids=str,
+)
+def test_jobs_and_tasks_are_imported_if_they_declare_something(tmp_path: Path, files: dict[str, str]) -> None:
+    write(tmp_path, files)
+    discovery.load("kiosk")
+    assert "send" in registry.assignments()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        f"from celery import shared_task\n@shared_task\n{SEND}",
+        f"from django_rq import job\nfrom postroom import queue_json_publish\n@job\n{SEND}",
+        f"from no_such_library import flow\n@flow\n{SEND}",
+        f"from .common import cached, job\n@cached\n{SEND}",
+        f"from .jobs import job\n@job\n{SEND}",
+        "from .common import create_app\napp = create_app()\n",
+        "from .mail import send\nsend.enqueue()\n",
+        f"from postroom import job\ndef main():\n    @job\n    {SEND}if __name__ == '__main__':\n    main()\n",
+        f'"""\n{JOB}"""\n',
+        "print 'postroom'\n",
+    ],
+)
+@pytest.mark.parametrize("file", ["jobs.py", "tasks/__init__.py"])
+def test_modules_of_these_names_that_are_something_else_are_not_imported(
+    tmp_path: Path, file: str, source: str
+) -> None:
+    write(tmp_path, {file: FOREIGN + source, "mail.py": JOB + FOREIGN})
+    discovery.load("kiosk")
+    assert {name for name in sys.modules if name.startswith("kiosk.")} == {"kiosk.workers"}
+
+
+def test_a_syntax_error_beside_a_job_is_reported(tmp_path: Path) -> None:
+    write(tmp_path, {"jobs.py": JOB + "def ("})
+    with pytest.raises(SyntaxError):
+        discovery.load("kiosk")

@@ -10,7 +10,7 @@ from postroom.queues.discovery import NAME_THE_FACTORY
 log = logging.getLogger("postroom")
 
 MAX_NAMES: Final = 3  # in one sentence
-WHERE: Final = "in the workers.py of an installed Django app, or in the module that --app names"
+WHERE: Final = "in the jobs.py or workers.py of an installed Django app, or in the module that --app names"
 
 Choice = list[str] | Literal["all", "shared"]
 """A list of queue names, "all" queues that have a worker, or the "shared" ones, which are not ``dedicated``."""

@@ -1,8 +1,10 @@
-"""The installed app. It imports ``queues`` of every app at the start, and ``workers`` where they are needed."""
+"""The installed app. It imports ``queues`` of every app at the start, and its workers where they are needed."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import nullcontext
+from importlib import import_module
 from types import ModuleType
 from typing import Any, NoReturn, TypeVar
 
@@ -12,7 +14,7 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
 from postroom.errors import DeclarationError
-from postroom.queues.discovery import load_celery, load_submodule
+from postroom.queues.discovery import job_modules, load_celery, load_submodule
 from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
@@ -34,9 +36,11 @@ T = TypeVar("T")
 
 
 def import_workers() -> None:
-    """Imports ``workers`` of every installed app, and lets their exceptions through. Only consumers need that, and
-    processes that publish to a queue which only a worker declares."""
+    """Imports the workers and jobs of every installed app, and lets their exceptions through. Only consumers need
+    that, and processes that publish to a queue which only a worker declares."""
     _import("workers")
+    for name in job_modules(app.name for app in apps.get_app_configs()):
+        import_module(name)
     load_celery()
 
 
@@ -100,6 +104,9 @@ class PostroomConfig(AppConfig):
     label = "postroom"
     verbose_name = "Postroom"
 
+    imported_at_start: frozenset[str] = frozenset()
+    """The modules that were imported when this app became ready. Consumers import them too."""
+
     def __init__(self, name: str, module: ModuleType | None) -> None:
         super().__init__(name, module)
         if manage.reports_wrong_declarations() and not manage.repeats:
@@ -116,3 +123,4 @@ class PostroomConfig(AppConfig):
         post_migrate.connect(database_broker.make_tables, sender=self)
         current().registry.find_workers_with(import_workers)
         _import("queues")
+        self.imported_at_start = frozenset(sys.modules)

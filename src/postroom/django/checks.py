@@ -1,6 +1,7 @@
 """System checks: what ``manage.py check`` finds. ``docs/reference/checks.md`` has an entry for each."""
 
-from collections.abc import Iterable, Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
@@ -22,7 +23,7 @@ from postroom.operate.outbox import read
 from postroom.policy.checks import unrelayed
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
-from postroom.queues.discovery import load_celery, load_submodule
+from postroom.queues.discovery import job_modules, load_celery, load_submodule
 from postroom.queues.schedule_doubts import doubt
 from postroom.relay.sources import Source
 from postroom.runtime import runtime
@@ -36,6 +37,7 @@ from .live import audiences, queues
 from .models import Inbox as InboxTable
 from .outbox import databases, is_missing, on_this_connection
 from .settings import KEYS
+from .unimported import unimported_workers
 
 if django.VERSION >= (6,) and django_settings.is_overridden("TASKS"):
     import_module("django.tasks")  # it adds Django's check of TASKS, and may not be imported otherwise
@@ -43,22 +45,26 @@ if django.VERSION >= (6,) and django_settings.is_overridden("TASKS"):
 
 @checks.register
 def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Reports wrong declarations of queues and workers, and workers that cannot be imported."""
-    failed = list(_failed_imports(app_configs or apps.get_app_configs()))
+    """Reports wrong declarations of queues and workers, workers that cannot be imported, and those that no consumer
+    imports."""
+    packages = [app.name for app in app_configs or apps.get_app_configs()]
+    jobs, before = job_modules(packages), set(sys.modules)
+    imports = {f"{package}.workers": partial(load_submodule, package, "workers") for package in packages}
+    failed = list(_failed_imports(imports | {name: partial(import_module, name) for name in jobs}))
+    unimported = [] if failed or app_configs else list(_unimported(jobs, sys.modules.keys() - before))
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
     wrong = [
         Error(str(error), hint=hint, obj=place, id="postroom.E001")
         for error, place in runtime.current().registry.errors or ()
     ]
-    return [*wrong, *failed, *_undecodable(), *_cannot_record(), *_doubtful_schedules()]
+    return [*wrong, *failed, *unimported, *_undecodable(), *_cannot_record(), *_doubtful_schedules()]
 
 
-def _failed_imports(app_configs: Iterable[AppConfig]) -> Iterator[CheckMessage]:
+def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[CheckMessage]:
     hint = "Correct it. Until then no worker of this project starts."
-    for app in app_configs:
-        place = f"{app.name}.workers"
+    for place, load in imports.items():
         try:
-            load_submodule(app.name, "workers")
+            load()
         except DeclarationError as error:
             yield Error(str(error), hint=hint, obj=place, id="postroom.E001")
         except (NameError, AttributeError, TypeError, SyntaxError) as error:
@@ -72,6 +78,16 @@ def _failed_imports(app_configs: Iterable[AppConfig]) -> Iterator[CheckMessage]:
                 obj=place,
                 id="postroom.W001",
             )
+
+
+def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessage]:
+    for worker in unimported_workers(jobs, with_workers):
+        yield Warning(
+            f"{worker.name} would never run, because consumers do not import {worker.module}.",
+            hint=f"Move it to the jobs.py of an installed app, or add `import {worker.module}` to a workers.py.",
+            obj=worker.place,
+            id="postroom.W016",
+        )
 
 
 def _undecodable() -> Iterator[CheckMessage]:

@@ -5,6 +5,8 @@ import importlib.util
 import inspect
 import pkgutil
 import re
+import sys
+from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
 
@@ -21,7 +23,8 @@ _created: dict[tuple[ModuleType, str], object] = {}
 
 
 def load(app: str, calls_factory: bool = True) -> ModuleType:
-    """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist.
+    """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist,
+    and those that ``job_modules`` finds.
 
     ``app`` may name an object in the module, as ``shop:app`` and ``shop:create_app()`` do. If that is an application
     factory, it is called once, before the submodules are imported.
@@ -45,6 +48,8 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
     if hasattr(module, "__path__"):
         for submodule in ("queues", "workers"):
             load_submodule(name, submodule)
+        for each in job_modules([name]):
+            importlib.import_module(each)
     load_celery()
     return module
 
@@ -117,3 +122,17 @@ def load_submodule(package: str, name: str) -> None:
     module = importlib.import_module(full)
     for submodule in pkgutil.iter_modules(getattr(module, "__path__", ())):
         importlib.import_module(f"{full}.{submodule.name}")
+
+
+def job_modules(packages: Iterable[str]) -> list[str]:
+    """Returns the modules ``jobs`` and ``tasks`` of these imported packages, and the modules in packages of these
+    names, if they declare something of Postroom's. That is read from their source, because such a module may as well
+    belong to another task queue, or be a script."""
+    names = [f"{package}.{name}" for package in packages for name in ("jobs", "tasks")]
+    existing = [name for name in names if name in sys.modules or importlib.util.find_spec(name)]
+    if not existing:
+        return []
+    from .module_source import Sources  # late, because most processes do without it
+
+    found = filter(None, map(Sources().find, existing))
+    return [each.name for module in found for each in (module, *module.submodules()) if each.declares()]

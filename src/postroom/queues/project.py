@@ -38,4 +38,9 @@ def of_workers() -> set[str]:
 
 def _is_own(module: ModuleType) -> bool:
     place = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), "")
-    return bool(place) and not place.startswith(_LIBRARY) and "-packages" not in place  # site-packages, dist-packages
+    return bool(place) and not is_library(place)
+
+
+def is_library(path: str) -> bool:
+    """Returns whether this file or folder belongs to Python or to an installed library."""
+    return path.startswith(_LIBRARY) or "-packages" in path  # site-packages, dist-packages

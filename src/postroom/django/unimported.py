@@ -1,0 +1,116 @@
+"""Finds the project's jobs and workers that no consumer imports, for a system check.
+
+This process has also imported the URLs, perhaps before the workers. So what consumers import is read from the source.
+"""
+
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from django.apps import apps
+from django.conf import settings
+from django.urls import get_resolver
+
+from postroom.queues import registry
+from postroom.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
+from postroom.queues.project import is_library, of_workers
+from postroom.runtime.runtime import current
+
+
+class Declared(NamedTuple):
+    """A job, a flow or a worker, the module that must be imported to declare it, and its file and line."""
+
+    name: str
+    module: str
+    place: str
+
+
+def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared]:
+    """Returns what consumers will not find. Call it after the workers and the modules ``jobs`` have been imported.
+    ``with_workers`` are the modules that this has added to ``sys.modules``."""
+    urls = getattr(settings, "ROOT_URLCONF", None)
+    if urls:
+        get_resolver().urlconf_module  # noqa: B018 - imports the views, as Django's own checks do
+    config: Any = apps.get_app_config("postroom")
+    at_start, sources = config.imported_at_start, Sources()
+    known = at_start | with_workers | set(jobs)
+    loaded = [each for each in _in_registry() if each.module not in known and not each.module.startswith("postroom.")]
+    unloaded = list(_in_unloaded_modules(sources))
+    if not loaded and not unloaded:
+        return []
+    by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
+    loaded = [] if ANY_MODULE in by_consumers else [each for each in loaded if each.module not in by_consumers]
+    if loaded:
+        # Any other module was imported by a test, or by a library's own discovery, which consumers run too.
+        by_web = _reached(sources, [urls or "", *settings.MIDDLEWARE], at_start, in_functions=True)
+        loaded = [each for each in loaded if each.module in by_web]
+    found = {each.place + each.name: each for each in reversed(loaded + unloaded) if each.module not in by_consumers}
+    return sorted(found.values())
+
+
+def _in_registry() -> Iterator[Declared]:
+    """Yields the module of each worker's function, and that of its declaration, which differs if it is wrapped."""
+    assignments = registry.assignments()
+    companions = {name for each in assignments.values() for name in each.companions}
+    for queue, assignment in assignments.items():
+        for each in (assignment.jobs.values() or [assignment]) if queue not in companions else ():
+            modules = each.target.__module__, each.place.module and each.place.module.__name__
+            yield from (Declared(each.where, module, str(each.place)) for module in modules if module)
+
+
+def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
+    """Yields the declarations in the project's apps that only a command or a function imports, or nothing does."""
+    own = filter(None, (_own(sources, app.name) for app in apps.get_app_configs()))
+    for module in (module for package in own for module in _below(package)):
+        if module.name not in sys.modules and "postroom" in module.text:
+            for name, line in module.declarations(WORKERS):
+                if name:
+                    yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
+
+
+def _below(package: Module) -> Iterator[Module]:
+    for module in package.submodules():
+        yield module
+        yield from _below(module)
+
+
+def _imported_by_consumers(sources: Sources, jobs: list[str]) -> Iterator[str]:
+    """Yields the modules that a consumer's executor imports by their names, and those that ``ready`` may import."""
+    yield from jobs
+    celery = current().configuration.celery()
+    if celery is not None:
+        yield celery.partition(":")[0]
+        yield from (*getattr(settings, "CELERY_IMPORTS", ()), *getattr(settings, "CELERY_INCLUDE", ()))
+    for app in apps.get_app_configs():
+        if workers := sources.find(f"{app.name}.workers"):
+            yield from (each.name for each in (workers, *workers.submodules()))
+        if celery is not None:
+            yield f"{app.name}.tasks"
+        if f"{app.name}.admin" in sys.modules and apps.is_installed("django.contrib.admin"):
+            yield f"{app.name}.admin"
+        if config := _own(sources, type(app).__module__):
+            yield from config.imports(in_functions=True)
+
+
+def _reached(sources: Sources, first: Iterable[str], done: Collection[str], in_functions: bool = False) -> set[str]:
+    """Returns these names and all that they import, directly or not. The modules ``done`` are not read."""
+    reached: set[str] = set()
+    waiting = list(first)
+    while waiting:
+        name = waiting.pop()
+        if name and name not in reached:
+            reached.add(name)
+            waiting.append(name.rpartition(".")[0])
+            if name not in done and (module := _own(sources, name)):
+                waiting += module.imports(in_functions)
+    return reached
+
+
+def _own(sources: Sources, name: str) -> Module | None:
+    """Returns the module if it belongs to the project. That may be installed like a library, so the package of its
+    settings and those of its workers count too."""
+    top, module = name.partition(".")[0], sources.find(name)
+    if module is None or top == "postroom":
+        return None
+    is_own = not is_library(module.file) or top == str(settings.SETTINGS_MODULE).partition(".")[0]
+    return module if is_own or top in of_workers() else None

@@ -1,0 +1,232 @@
+"""Reads from a module's source, without importing it, whether it declares workers and which modules it imports."""
+
+import ast
+import importlib.util
+import pkgutil
+import re
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Final
+
+from .project import is_library
+
+WORKERS: Final = frozenset({"job", "flow", "assign_queue"})
+DECLARATIONS: Final = WORKERS | {"lifespan", "on_buried", "around_consume", "around_publish"}
+"""The functions of Postroom that declare something which a consumer needs."""
+
+ANY_MODULE: Final = "*"
+"""Stands for an import whose name is computed."""
+
+_IMPORTERS: Final = frozenset({"import_module", "__import__", "import_string", "autodiscover_modules"})
+_TAKE_MODULES: Final = _IMPORTERS | {"include", "Celery"}
+_IMPORT: Final = re.compile(r"\n[ \t]*((?:from [\w.]+ )?import (?:\([^)]*\)|.*))")
+_DECORATOR: Final = re.compile(r"\n[ \t]*@([\w.]+)")
+_NOT_AT_IMPORT: Final = r"__name__ == '__main__'|'__main__' == __name__|(\w+\.)?TYPE_CHECKING"
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+class Sources:
+    """The modules that one search has read. It never imports anything."""
+
+    def __init__(self) -> None:
+        self._modules: dict[str, Module | None] = {}
+
+    def find(self, name: str) -> "Module | None":
+        """Returns the module with this full name, or None if there is none."""
+        if name not in self._modules:
+            parent, _, last = name.rpartition(".")
+            spec = None
+            if not parent:
+                with suppress(ImportError, ValueError):
+                    spec = importlib.util.find_spec(name)
+            elif (package := self.find(parent)) and package.folders:
+                spec = PathFinder.find_spec(last, package.folders)
+            self._modules[name] = None if spec is None else Module(name, spec, self)
+        return self._modules[name]
+
+
+class Module:
+    """A module that need not be imported. One without source, such as a compiled one, counts as empty."""
+
+    def __init__(self, name: str, spec: ModuleSpec, sources: Sources) -> None:
+        self.name = name
+        self.folders = list(spec.submodule_search_locations or ())
+        self.file = spec.origin or next(iter(self.folders), "")
+        self._spec = spec
+        self._sources = sources
+
+    @cached_property
+    def text(self) -> str:
+        with suppress(AttributeError, ImportError, SyntaxError, ValueError):  # no loader, no file, a wrong encoding
+            return self._spec.loader.get_source(self._spec.name) or ""  # type: ignore[union-attr]
+        return ""
+
+    def submodules(self) -> Iterator["Module"]:
+        """Yields the modules of this package, except its tests, its migrations and its script."""
+        for each in pkgutil.iter_modules(self.folders):
+            is_skipped = re.fullmatch(r"__main__|conftest|migrations|tests?(_.*)?|.*_tests?", each.name)
+            if not is_skipped and (module := self._sources.find(f"{self.name}.{each.name}")):
+                yield module
+
+    def declares(self) -> bool:
+        """Returns whether importing this module declares something of Postroom's, or it consists of imports of which
+        one does. A module with a syntax error counts if it has such a decorator, so that its import reports it."""
+        if self._may_declare() and (self._tree is None or any(self.declarations(DECLARATIONS))):
+            return True
+        if re.search(r"(?m)^(?:def|async|class|if|@)", self.text) or self._tree is None:
+            return False
+        if any(isinstance(node, ast.Call) for node in ast.walk(self._tree)):
+            return False
+        imported = filter(None, map(self.follow, self.imports()))
+        return any(each._may_declare() and any(each.declarations(DECLARATIONS)) for each in imported)
+
+    def declarations(self, kinds: frozenset[str]) -> Iterator[tuple[str, int]]:
+        """Yields the name and line of what this module declares with these functions when it is imported. The name is
+        empty for a call that is not written as a decorator, and may only prepare one."""
+        search = _Search(kinds, self)
+        for node in _at_import(self._tree.body if self._tree else ()):
+            if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
+                if any(search.finds(self, _dotted(each), True) for each in node.decorator_list):
+                    yield node.name, node.decorator_list[0].lineno
+            elif isinstance(node, ast.Call) and search.finds(self, _dotted(node), False):
+                yield "", node.lineno
+
+    def imports(self, in_functions: bool = False) -> Iterator[str]:
+        """Yields the names that this module imports, which may be those of attributes, or ``ANY_MODULE``."""
+        if self._tree is None:
+            return
+        for node in ast.walk(self._tree) if in_functions else _at_import(self._tree.body):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                yield (origin := self.origin(node))
+                yield from (f"{origin}.{alias.name}" for alias in node.names if alias.name != "*")
+            elif isinstance(node, ast.Call) and (called := _dotted(node).rpartition(".")[2]) in _TAKE_MODULES:
+                texts = [each.value for each in ast.walk(node) if isinstance(each, ast.Constant)]
+                yield from (each for each in texts if isinstance(each, str))
+                is_literal = node.args and isinstance(node.args[0], ast.Constant) and str(texts[0])[:1] != "."
+                if called == "autodiscover_modules" or (called in _IMPORTERS and not is_literal):
+                    yield ANY_MODULE
+
+    @cached_property
+    def statements(self) -> list[ast.AST]:
+        return [node for node in _at_import(self._tree.body if self._tree else ()) if isinstance(node, ast.stmt)]
+
+    def origin(self, node: ast.ImportFrom) -> str:
+        """Returns the full name of the module that this statement imports from."""
+        if not node.level:
+            return node.module or ""
+        parts = self.name.split(".") + ([""] if self.folders else [])
+        return ".".join(filter(None, (*parts[: -node.level], node.module)))
+
+    def follow(self, name: str) -> "Module | None":
+        """Returns a module of this module's own package or of the project. Libraries are not read."""
+        top = name.partition(".")[0]
+        package = self._sources.find(top)
+        if package is None or (is_library(package.file) and top != self.name.partition(".")[0]):
+            return None
+        return self._sources.find(name)
+
+    def _may_declare(self) -> bool:
+        """Looks only at the imports and the decorators, because parsing the whole module would delay the start."""
+        if "postroom" in self.text and self._tree is not None:
+            return True
+        search = _Search(DECLARATIONS, self)
+        names = {*_DECORATOR.findall("\n" + self.text), *(name for name in DECLARATIONS if name in self.text)}
+        if not names:
+            return False
+        trees = filter(None, map(_parse, _IMPORT.findall("\n" + self.text)))
+        imports = [node for tree in trees for node in tree.body]
+        return any(search.finds_in(self, imports, name, True) for name in names)
+
+    @cached_property
+    def _tree(self) -> ast.Module | None:
+        return _parse(self.text)
+
+
+class _Search:
+    """Follows names through imports, assignments and wrappers to one of Postroom's functions ``kinds``."""
+
+    def __init__(self, kinds: frozenset[str], start: Module) -> None:
+        self._kinds = kinds
+        self._start = start
+        self._open: set[tuple[str, str]] = set()  # imports and functions may form cycles
+        self._found: dict[tuple[str, str, bool], bool] = {}
+
+    def finds(self, module: Module, name: str, decorates: bool) -> bool:
+        """Returns whether the dotted name means such a function in the module. A function that uses one counts if it
+        ``decorates``, or if it is in the first module. Any other may be an application factory."""
+        key, variable = (module.name, name, decorates), (module.name, name.partition(".")[0])
+        if name and key not in self._found and variable not in self._open:
+            self._open.add(variable)
+            self._found[key] = self.finds_in(module, module.statements, name, decorates)
+            self._open.remove(variable)
+        return self._found.get(key, False)
+
+    def finds_in(self, module: Module, statements: Iterable[ast.AST], name: str, decorates: bool) -> bool:
+        return any(self._binds(module, node, name, decorates) for node in statements)
+
+    def _binds(self, module: Module, node: ast.AST, name: str, decorates: bool) -> bool:
+        first, dot, rest = name.partition(".")
+        if isinstance(node, ast.Import):
+            names = [each.name + dot + rest for each in node.names if each.asname == first]
+            names += [name for each in node.names if not each.asname and each.name.partition(".")[0] == first]
+        elif isinstance(node, ast.ImportFrom):
+            names = [each.name + dot + rest for each in node.names if (each.asname or each.name) == first]
+            names = [f"{module.origin(node)}.{each}" for each in ([name] if node.names[0].name == "*" else names)]
+        elif isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+            return name in map(_dotted, targets) and self._is_used(module, [node.value], decorates)
+        elif isinstance(node, _FUNCTIONS):
+            may_wrap = decorates or module is self._start
+            return may_wrap and node.name == name and self._is_used(module, node.body, decorates)
+        else:
+            return False
+        return any(self._is_imported(module, each, decorates) for each in names)
+
+    def _is_used(self, module: Module, code: Iterable[ast.AST], decorates: bool) -> bool:
+        nodes = [node for each in code for node in ast.walk(each)]
+        local = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+        names = {_dotted(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute)}
+        return any(
+            self.finds_in(module, local, name, decorates) or self.finds(module, name, decorates) for name in names
+        )
+
+    def _is_imported(self, importer: Module, name: str, decorates: bool) -> bool:
+        parts = name.split(".")
+        if parts[0] == "postroom":
+            return parts[-1] in self._kinds
+        for length in range(len(parts) - 1, 0, -1):
+            if module := importer.follow(".".join(parts[:length])):
+                return self.finds(module, ".".join(parts[length:]), decorates)
+        return False
+
+
+def _parse(text: str) -> ast.Module | None:
+    with warnings.catch_warnings(action="ignore"), suppress(SyntaxError, ValueError, RecursionError):
+        return ast.parse(text)
+    return None
+
+
+def _at_import(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yields the nodes that run when a module is imported. Decorators are left to the caller."""
+    for node in nodes:
+        yield node
+        if isinstance(node, ast.ClassDef):
+            yield from _at_import(node.body)
+        elif isinstance(node, ast.If) and re.fullmatch(_NOT_AT_IMPORT, ast.unparse(node.test)):
+            yield from _at_import(node.orelse)
+        elif not isinstance(node, (*_FUNCTIONS, ast.Lambda)):
+            yield from _at_import(ast.iter_child_nodes(node))
+
+
+def _dotted(node: ast.AST) -> str:
+    """Returns ``a.b`` for the expressions ``a.b`` and ``a.b(…)``, and an empty string for other kinds."""
+    if isinstance(node, ast.Call):
+        return _dotted(node.func)
+    if isinstance(node, ast.Attribute):
+        return f"{owner}.{node.attr}" if (owner := _dotted(node.value)) else ""
+    return node.id if isinstance(node, ast.Name) else ""
