@@ -162,7 +162,9 @@ def test_all_options_of_the_underlying_functions_are_known():
 
     assert set(PublishOptions.__annotations__) == options(queue_json_publish)
     of_batches = {"batch_size", "batch_seconds"}
-    assert set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches
+    assert (
+        set(JobOptions.__annotations__) - {"queue"} == (options(Queue.__init__) | options(assign_queue)) - of_batches
+    )
 
 
 def test_a_scheduled_job_runs_for_a_tick_and_can_be_enqueued(postroom):
