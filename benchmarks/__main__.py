@@ -25,6 +25,7 @@ SOAKS = {
     "reload": "saves the code 50 times under steady load, in postroom run --reload",
     "schedules": "publishes periodic events from three consumers that are killed at random",
     "limits": "checks a rate and a limit for each customer while 4 consumers are killed",
+    "shared-rate": "checks that two jobs on one queue keep its rate together, with two consumers",
     "activity": "counts 100,000 repeated and unordered events of page views while the workers are killed",
     "many-dead": "lists, filters, requeues and drops 100,000 dead letters in bounded memory",
     "live-resume": "kills live servers and the broker while clients come and go: each gets all its events, once",
@@ -42,6 +43,7 @@ SOAKS = {
 }
 BENCHES = {
     "jobs": "compares real jobs with a plain loop and other systems (rows: orm, waiting, size, sqlalchemy)",
+    "bulk": "compares enqueue_many of a job with queue_json_publish_many",
     "requests": "times requests that enqueue a job beside a session, also against the checkout in BASELINE",
     "celery": "compares Celery's tasks on Postroom with Celery's worker and potatoq (rows: empty, orm, size)",
     "sqlite": "compares the SQLite broker with plain sqlite3 and Huey",
@@ -70,6 +72,8 @@ ON_EACH_BROKER = (
     "rubbish-in",
     "order",
     "limits",
+    "shared-rate",
+    "bulk",
     "schedules",
     "many-dead",
     "reload",

@@ -116,6 +116,8 @@ def draw(seed: int, broker: str, framework: str | None = None) -> Plan:
     has_jobs, is_awaited = (Random(f"{seed} {part}").random() < 0.3 for part in ("jobs 2", "awaited 13"))
     for workload in plan.workloads:
         workload.is_job = has_jobs and not workload.batch_size and not workload.bulks
+        is_shared = Random(f"{seed} shared {workload.queue}").random() < 0.6
+        workload.is_shared = is_shared and workload.is_job and not workload.unique
         workload.awaited = is_awaited
     if (of_tasks := Random(f"{seed} tasks 5")).random() < 0.3:
         plan.workloads += tasks(of_tasks)

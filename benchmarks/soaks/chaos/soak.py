@@ -70,6 +70,7 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     queues = " ".join(workload.queue for workload in plan.workloads) + " flows" * bool(plan.flows)
     queues += " schedule" * bool(plan.every) + " removals" * any(workload.removals for workload in plan.workloads)
     queues += " @job" * any(workload.is_job for workload in plan.workloads)
+    queues += " shared" * any(workload.is_shared for workload in plan.workloads)
     queues += " awaited" * any(workload.awaited for workload in plan.workloads)
     progress(
         f"seed {plan.seed}, {plan.framework}: {queues}; {' '.join(step.fault for step in plan.steps) or 'no fault'}"

@@ -29,6 +29,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     recycle_events: int | None = None
     batch_size: int | None = None  # its worker is a BatchWorker, which says which events are done
     is_job: bool = False  # it is declared with ``@job``, and published with ``enqueue``
+    is_shared: bool = False  # two jobs share its queue
 
     # The options of a Celery task. Its ``max_retries`` is one less than ``max_attempts``.
     acks_late: bool = False

@@ -8,12 +8,24 @@ import signal
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
 from typing import Any
 
-from benchmarks.soaks.chaos.history import ADA, BYSTANDERS, Answer, Cancel, Cancelled, Publish, order_of, write
+from benchmarks.soaks.chaos.history import (
+    ADA,
+    BYSTANDERS,
+    Answer,
+    Cancel,
+    Cancelled,
+    Publish,
+    Trouble,
+    order_of,
+    result_of,
+    write,
+)
 from benchmarks.soaks.chaos.programs import FLOW_QUEUES, FlowLoad, Operation, draw_program
 from benchmarks.soaks.chaos.workloads import Workload
 from postroom import (
@@ -26,7 +38,7 @@ from postroom import (
     queue_json_publish,
     queue_json_publish_many,
 )
-from postroom.errors import NotPublished, PostroomError
+from postroom.errors import JobFailed, NotPublished, PostroomError, ResultTimeout
 
 from .database import database
 from .flows import NOTIFICATION, Program
@@ -63,6 +75,8 @@ requeues: dict[bool, list[subprocess.Popen[bytes]]] = {False: [], True: []}
 removers: list[subprocess.Popen[bytes]] = []
 planned: list[tuple[float, Callable[[], object]]] = []
 """The notifications and cancellations of flows, each with its time."""
+results: deque[tuple[Any, str]] = deque(maxlen=50)
+"""The latest calls of jobs that keep results, each with its id."""
 ids = (f"{os.getpid()}-{number:05}" for number in itertools.count(1))
 
 
@@ -102,10 +116,20 @@ def step(workload: Workload) -> None:
     if events and chance.random() < workload.cancelled:
         time.sleep(chance.choice((0, 0.05)))
         cancel(workload.queue, events[-1])
+    if results and chance.random() < 0.3:
+        await_result(*chance.choice(results), workload.awaited)
     if chance.random() < workload.failing:
         requeue(workload.queue)
     if workload.removals and chance.random() < 0.3:
         remove(workload.queue)
+
+
+def await_result(job: Any, event: str, is_async: bool) -> None:
+    """Waits briefly for a call, which may also have failed or never have been committed."""
+    with contextlib.suppress(JobFailed, ResultTimeout):
+        returned = runner.run(job.aresult(event, timeout=0.3)) if is_async else job.result(event, timeout=0.3)
+        if returned != result_of(event):
+            write(Trouble(time.monotonic(), NODE, f"got the result {returned!r} for {event}"))
 
 
 def step_of_flows(load: FlowLoad) -> None:
@@ -248,7 +272,8 @@ def publish(workload: Workload, event: str) -> None:
     if workload.is_task:
         celery_tasks.call(workload.queue, job, options)
     elif workload.is_job:
-        JOBS[workload.queue].with_options(**options).enqueue(job, job.key, job.order, customer=job.customer)
+        its, arguments = draw_call(workload, job, event)
+        its.with_options(**options).enqueue(**arguments)
     else:
         queue_json_publish(QUEUES[workload.queue], job, **options)
 
@@ -256,10 +281,20 @@ def publish(workload: Workload, event: str) -> None:
 async def publish_async(workload: Workload, event: str, transaction: bool) -> None:
     job, options = draw_event(workload, event, transaction)
     if workload.is_job:
-        call = JOBS[workload.queue].with_options(**options).aenqueue(job, job.key, job.order, customer=job.customer)
+        its, arguments = draw_call(workload, job, event)
+        call = its.with_options(**options).aenqueue(**arguments)
     else:
         call = aqueue_json_publish(QUEUES[workload.queue], job, **options)
     await (asyncio.gather(call) if chance.random() < 0.5 else call)  # in another task, it must still join
+
+
+def draw_call(workload: Workload, job: Job, event: str) -> tuple[Any, dict[str, Any]]:
+    """Returns one of the queue's jobs and the arguments of its call."""
+    number = chance.randrange(len(JOBS[workload.queue]))
+    its = JOBS[workload.queue][number]
+    if workload.keep_results:
+        results.append((its, event))
+    return its, {"job": job, "key": job.key, "order": job.order, "customer": job.customer, "number": number}
 
 
 def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, dict[str, Any]]:

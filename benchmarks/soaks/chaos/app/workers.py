@@ -17,6 +17,7 @@ from postroom import (
     BatchWorker,
     Bury,
     Event,
+    Queue,
     Tick,
     TimeLimitReached,
     Worker,
@@ -130,17 +131,33 @@ if PLAN.every:
         write(Ticked(time.monotonic(), current_event().id, time.time() - tick.due.timestamp()))
 
 
-def declare_job(workload: Workload, **options: Any) -> Any:
-    """Returns a ``@job``. The parameters after the first are those that the queue's options name."""
+def declare_jobs(workload: Workload, **options: Any) -> list[Any]:
+    """Returns one job with a queue of its own, or two that share one."""
+    if not workload.is_shared:
+        return [postroom.job(workload.queue, **options_of(workload), **options)(function_for(workload, 0))]
+    queue = Queue(workload.queue, **options_of(workload))
+    return [
+        postroom.job(f"{workload.queue}-{number}", queue=queue, **options)(function_for(workload, number))
+        for number in range(2)
+    ]
 
-    def call(job: Job, key: str, order: str, customer: str = "") -> str:
+
+def function_for(workload: Workload, own: int) -> Any:
+    """The parameters between the first and the last are those that the queue's options name."""
+
+    def check(number: int) -> None:
+        if number != own:
+            write(Trouble(time.monotonic(), NODE, f"job {own} ran {current_event().id}, a call of job {number}"))
+
+    def call(job: Job, key: str, order: str, customer: str = "", number: int = 0) -> str:
+        check(number)
         return work(job)
 
-    async def call_async(job: Job, key: str, order: str, customer: str = "") -> str:
+    async def call_async(job: Job, key: str, order: str, customer: str = "", number: int = 0) -> str:
+        check(number)
         return await work_async(job)
 
-    function = call_async if PLAN.is_async(workload) else call
-    return postroom.job(workload.queue, **options_of(workload), **options)(function)
+    return call_async if PLAN.is_async(workload) else call
 
 
 JOBS = {}
@@ -158,6 +175,6 @@ for workload in PLAN.workloads:
             QUEUES[workload.queue], processes=workload.processes, batch_size=workload.batch_size, batch_seconds=0.1
         )(BatchWork)
     elif workload.is_job:
-        JOBS[workload.queue] = declare_job(workload, **options)
+        JOBS[workload.queue] = declare_jobs(workload, **options)
     elif not workload.is_task:
         assign_queue(QUEUES[workload.queue], **options)(AsyncWork if PLAN.is_async(workload) else work)
