@@ -162,6 +162,12 @@ class Session(ABC):
         this session held. Valid during ``Listener.lost``. It is in the past if the broker redelivers them at once."""
         return 0.0
 
+    @property
+    def has_undelivered(self) -> bool:
+        """Whether the session holds events that the listener has not seen, and that the broker does not count as
+        ready, such as one that it moves to another place."""
+        return False
+
     @abstractmethod
     async def owed(self, queue: str) -> int:
         """Returns how many ready events of ``queue`` this session should be receiving now, so that a stalled

@@ -66,6 +66,9 @@ def add_arguments(parser: Any) -> None:
         help="answer GET /healthz: 200, or 503 if events wait for this process and do not arrive",
     )
     parser.add_argument(
+        "--until-empty", action="store_true", help="exit when nothing is ready or running: for cron and one-off runs"
+    )
+    parser.add_argument(
         "--in-process",
         action="store_true",
         help="run the workers in this process, without time limits: for debuggers and coverage",
@@ -109,7 +112,7 @@ def run(args: Any) -> int:
         workers_log = worker_log.log_to_stderr(style)
         load(app)
         workers_log.imported()
-        return in_process.run(app, queues, flags, each, args.health)
+        return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 
     from postroom.consumer.consumer import Options, consume
@@ -118,7 +121,9 @@ def run(args: Any) -> int:
     grace = DEFAULT_GRACE if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after
     pool = PoolSize(args.processes or cores(), args.threads or 1) if sized else None
-    options = Options(app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork)
+    options = Options(
+        app, queues, flags, args.grace, each, args.health, style, kill_after, pool, not args.no_fork, args.until_empty
+    )
     return asyncio.run(consume(options, _watch))
 
 

@@ -45,6 +45,7 @@ from .status import Status
 from .systemd import Systemd
 from .time_limits import compare_with_broker
 from .unserved import look_for_unserved
+from .until_empty import UntilEmpty, in_time, report_slow_import
 from .watchdog import Watchdog
 
 log = logging.getLogger("postroom")
@@ -61,7 +62,8 @@ class Options(Struct, frozen=True):
     None they get the default, and those of prefork queues any time. ``kill_after`` is the seconds between the soft
     and the hard time limit. ``each`` prints a line for every event.
     ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
-    is one. ``forks`` allows executors to be forked from a template."""
+    is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
+    nothing is ready or running."""
 
     app: str
     queues: Choice
@@ -73,6 +75,7 @@ class Options(Struct, frozen=True):
     kill_after: float
     pool: PoolSize | None
     forks: bool
+    until_empty: bool = False
 
     @property
     def usual_grace(self) -> float:
@@ -108,7 +111,10 @@ async def consume(options: Options, watch: Watch) -> int:
         if options.health is not None:
             endpoint = await serve(options.health, {"/healthz": health.page})
         # The first executor imports the application. Then we know where the broker is.
-        importing = loop.create_task(_first_executor(executors, options.app))
+        importing = loop.create_task(_first_executor(executors, options.app, retries=not options.until_empty))
+        if options.until_empty:
+            reporting = loop.create_task(report_slow_import(options.app))
+            importing.add_done_callback(lambda _: reporting.cancel())
         if not await stop.unless_before(importing):
             importing.cancel()
             return 0
@@ -120,8 +126,8 @@ async def consume(options: Options, watch: Watch) -> int:
             endpoint.close()
 
 
-async def _first_executor(executors: Executors, app: str) -> tuple[ExecutorProcess, Declared]:
-    """Starts the first executor, and retries with backoff if it dies without reporting an error."""
+async def _first_executor(executors: Executors, app: str, retries: bool) -> tuple[ExecutorProcess, Declared]:
+    """Starts the first executor, and with ``retries`` another if it dies without reporting an error."""
     failures = 0
     while True:
         try:
@@ -129,6 +135,8 @@ async def _first_executor(executors: Executors, app: str) -> tuple[ExecutorProce
         except DeclarationError as error:
             raise DeclarationError(f"{app} cannot be started:\n{error}") from None
         except ChildProcessError as error:
+            if not retries:
+                raise DeclarationError(f"{app} cannot be imported: {error}") from None
             if failures == 0:
                 log.error("cannot import %s: %s; Postroom keeps trying", app, error)
         await asyncio.sleep(restart_delay(failures, random.random()))
@@ -188,7 +196,8 @@ class Consumer:
     async def _run(self, systemd: Systemd, health: Health, reloads: bool, background: BackgroundTasks) -> int:
         loop = asyncio.get_running_loop()
         began = time.monotonic()
-        opening = loop.create_task(self._deliveries.session.open())
+        until_empty, connecting = self._options.until_empty, self._deliveries.session.open()
+        opening = loop.create_task(in_time(connecting, self._broker) if until_empty else connecting)
         if not await self._stop.unless_before(opening):
             opening.cancel()
             return 0
@@ -218,6 +227,8 @@ class Consumer:
         systemd.notify("READY=1")
         self._announce("ready")
         background.start(systemd.beat(self._status.healthy))
+        if until_empty:
+            background.start(self._stop_when_empty())
         await self._stop.asked.wait()
         systemd.notify("STOPPING=1")
         self._announce("stopping")
@@ -229,6 +240,12 @@ class Consumer:
         if self._announcer is not None and not self._stop.at_once.is_set():
             await self._announcer.finish()
         return 1 if self._stop.failed else 0
+
+    async def _stop_when_empty(self) -> None:
+        until_empty = UntilEmpty(self._broker, self._deliveries, self._schedules, self._executors.drain_outboxes)
+        if problem := await until_empty.wait():
+            self._stop.give_up(problem)
+        self._stop.asked.set()
 
     def _announce(self, moment: ConsumerMoment) -> None:
         if self._announcer is not None:

@@ -55,6 +55,8 @@ class Deliveries:
         self.session = broker.session(loop, self, name)
         self.settlement = Settlement(self.session, self.in_flight, self.queues, log, on_buried, moment)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
+        self.connected = True
+        self.turns = 0  # grows whenever events arrive, or an ordered one may run
         self._executors = executors
         self._report = report
         self._rates = TaskRates()
@@ -131,6 +133,7 @@ class Deliveries:
     # Events
 
     def delivered(self, deliveries: list[Delivery]) -> None:
+        self.turns += 1
         queue = None
         doubtful: dict[str, list[InFlightEvent]] = {}
         for delivery in deliveries:
@@ -175,6 +178,7 @@ class Deliveries:
 
     def _turn(self, event: InFlightEvent) -> None:
         """Processes an event that no longer waits behind an earlier event of its key."""
+        self.turns += 1
         delivery = event.delivery
         queue = self.queues[delivery.queue]
         if event.state is InFlightState.SETTLED:
@@ -245,6 +249,7 @@ class Deliveries:
 
     def lost(self, why: str) -> None:
         log.warning("the broker is gone (%s); reconnecting", why)
+        self.connected = False
         for queue in self.queues.values():
             self._clear(queue)
         stop_at = max(self.session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
@@ -283,6 +288,7 @@ class Deliveries:
 
     def regained(self) -> None:
         log.warning("the broker is back")
+        self.connected = True
 
     def paused(self, queue: str) -> None:
         log.warning("%s is paused; to go on: postroom resume %s", queue, queue)

@@ -129,6 +129,8 @@ class Dispatcher:
         """Returns an offer for each executor that has room for events of the queue, with up to ``most_new`` slots."""
         name, bounds, sharing = queue.name, self.bounds[queue.name], queue.name in self._sharing
         spare = min(bounds.total - self.held(queue), most_new or bounds.total)
+        if queue.former is not None:
+            spare -= queue.former.slots.get(name, 0)
         able = [executor for executor in self._members if executor.able]
         if sharing:
             spare = min(spare, self._free_for(queue))

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -28,10 +29,13 @@ from postroom.policy.blame import OVERDUE, how_it_ended
 from postroom.policy.main_thread import wants_main_thread
 from postroom.policy.retry import restart_delay
 from postroom.policy.verdict import FailureKind
+from postroom.runtime.database import ConnectionPool
 
+from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
+from .choice import in_short
 from .deliveries import Deliveries
 from .dispatcher import Dispatcher
-from .executor_process import ExecutorProcess
+from .executor_process import Busy, ExecutorProcess
 from .executors import Executors, Template
 from .in_flight import InFlightEvent
 from .log import name as event_name
@@ -43,7 +47,6 @@ from .timers import Timers
 
 log = logging.getLogger("postroom")
 
-CHECK_INTERVAL: Final = 0.1  # seconds between checks of executors that have events
 MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
 
 
@@ -74,6 +77,7 @@ class ExecutorPool:
         self._deliveries = deliveries
         self._settlement = deliveries.settlement
         self._limits = TimeLimits(executors.kill_after, deliveries.log)
+        self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
         self._log = deliveries.log
         self._quarantine = Quarantine(self, executors, deliveries)
         self._members: list[ExecutorProcess] = []
@@ -143,7 +147,7 @@ class ExecutorPool:
         self._dispatcher = self._dispatcher_for(self.declarations)
         for queue in self.served:
             queue.attach(self.feed, self._quarantine.arrived)
-            if not self._able:
+            if not self._able and queue.former is None:  # on RabbitMQ, returned events would lose their order
                 self._deliveries.unsubscribe(queue)
         if self._able:
             self._subscribe()
@@ -173,6 +177,8 @@ class ExecutorPool:
         match message:
             case Failed() if _misplaced(executor, message):
                 self._move_to_main_thread(executor, message)
+            case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
+                self._run_again(executor, message, "another queue may have blocked its event loop")
             case Done() | Failed():
                 self._finished(executor, message)
             case GaveBack(places):
@@ -191,7 +197,9 @@ class ExecutorPool:
                 if executor.process is not None and not self._start_failed and not self.stopping:
                     self._executors.make_template(executor, message, self._template)
                 self._serve_in(executor)
-            case Ready():
+            case Ready(pools):
+                if not self.first_start.done():
+                    self._compare_with(pools)
                 self._became_ready(executor)
             case Unable(reasons) if not self.stopping:
                 self._unable(executor, reasons)
@@ -215,6 +223,14 @@ class ExecutorPool:
         self._deliveries.adapt(queue)
         self._feed_elsewhere([queue])
         self._recycle_if_due(executor, queue)
+
+    def _compare_with(self, pools: list[ConnectionPool]) -> None:
+        """Warns about each pool of database connections that is too small for the events of one executor."""
+        for pool in pools:
+            at_once = self._size.at_once(self.declarations, pool.for_plain, pool.for_async)
+            if at_once > pool.enough_for:
+                text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
+                log.warning(text, at_once, in_short(self.names), pool.shortage)
 
     def _became_ready(self, executor: ExecutorProcess) -> None:
         was_able = self._able
@@ -279,12 +295,36 @@ class ExecutorPool:
         if not failed.needs_main_thread:
             self._finished(executor, failed)
             return
+        self._run_again(executor, failed, "it did not have the main thread")
+
+    def _run_again(self, executor: ExecutorProcess, failed: Failed, why: str) -> None:
         events = executor.take(failed.places)
         for event in events:
-            text = "%s runs again, and no attempt is counted, because it did not have the main thread: %s"
-            log.warning(text, event_name(event.delivery), failed.error)
+            text = "%s runs again, and no attempt is counted, because %s: %s"
+            log.warning(text, event_name(event.delivery), why, failed.error)
         for queue in self._settlement.wait_again(events):
             queue.feed()
+
+    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
+        """Gives each queue that may have blocked the shared event loop its own executor, and the other queues a new
+        one. The running events go on. If they are of several queues, a failure may be another's fault."""
+        names = sorted({busy.queue.name for busy in running})
+        if len(names) > 1:
+            executor.excused.update(event for slot in executor.running() for event in slot)
+        if not executor.able or not self._serving or len(self.declarations) == 1:
+            return
+        log.warning(
+            "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
+            " its own. Move blocking calls into asyncio.to_thread, or declare their worker with dedicated=True",
+            ", ".join(names),
+        )
+        leaving = [name for name in names if name in self.names][: len(self.declarations) - 1]
+        for name in leaving:
+            self._deliveries.queues[name].former = executor
+        self._give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
+        executor.end()
+        if executor not in self._retiring:
+            self._retire(executor)
 
     def cannot_start(self, reasons: dict[str, str]) -> None:
         """Records why the workers of these queues cannot start, and logs each reason once."""
@@ -312,10 +352,10 @@ class ExecutorPool:
             self._quarantine.feed()
 
     def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
-        """For each queue with limits that has moved to another pool, lets that pool start its waiting events. The
-        events that have just ended here counted against those limits."""
+        """For each queue that has moved to another pool, lets that pool start its waiting events. The events that
+        have just ended here may have counted against its limits or its concurrency."""
         for queue in queues:
-            if queue.throttling is not None and queue.feed != self.feed:
+            if queue.feed != self.feed:
                 queue.feed()
 
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
@@ -350,9 +390,16 @@ class ExecutorPool:
         for executor in self._all_executors():
             if executor.ready and executor.events:
                 self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+                if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
+                    self._leave_blocked_loop(executor, running)
                 self._limits.enforce(executor)
                 if executor.stopping and self._size.threads and not executor.alone and executor not in self._retiring:
                     self._retire(executor)  # the pool's other threads need not wait for its end
+
+    def _shares_loop(self, executor: ExecutorProcess) -> bool:
+        """Returns whether this is the executor of the small async queues. A pool with a size is never split."""
+        shared = executor.shared and not executor.alone and self._size.threads is None
+        return shared and self.declarations[0].kind.is_async
 
     def _rebalance(self) -> None:
         """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
@@ -434,7 +481,11 @@ class ExecutorPool:
             self._settlement.consumed([event], None)
         if not executor.alone:
             self._members.remove(executor)
+            self._loops.pop(executor, None)
             self._retiring.pop(executor, None)
+        for queue in self._deliveries.queues.values():
+            if queue.former is executor:
+                queue.former = None
         fed = self._quarantine.died(executor, how)
         if not self.stopping:
             self._replace(executor, how, idle)

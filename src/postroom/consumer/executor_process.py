@@ -8,7 +8,7 @@ import signal
 import socket
 import subprocess
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -24,10 +24,12 @@ from postroom.executor.protocol import (
     SENT,
     SOFT_LIMIT,
     Down,
+    DrainOutboxes,
     Fork,
     Forked,
     Frames,
     Item,
+    OutboxesDrained,
     QueueDeclaration,
     Scoreboard,
     Serve,
@@ -99,6 +101,7 @@ class ExecutorProcess:
         self.load: dict[str, int] = {}  # the number of these events in each queue
         self.slots: dict[str, int] = {}  # how many of them may run at a time, for the queues that have any
         self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
+        self.excused: set[InFlightEvent] = set()  # another queue may have blocked their event loop
         self.alone = alone
         self.shared = False  # its workers share several threads, so none has the main thread
         self.serves = serves
@@ -109,6 +112,7 @@ class ExecutorProcess:
         self._latest_place = 0
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
+        self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.pid = 0  # unknown until a forked executor has sent it
         self.status: int | None = None  # the exit status
         self.process: subprocess.Popen[bytes] | None = None  # None if it is forked
@@ -232,6 +236,11 @@ class ExecutorProcess:
                 busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit, margin))
         return busy
 
+    @property
+    def loop_lag(self) -> float:
+        """The seconds by which the event loop is late. It is valid while an async event runs."""
+        return time.monotonic() - self._scoreboard.loop_due
+
     def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
         """Returns the event's ``Busy.limit`` and ``Busy.margin``. A batch has those of its most generous event."""
         batches = self.running() if queue.kind.is_batch else ()
@@ -286,6 +295,12 @@ class ExecutorProcess:
         self.listen(said, said)
         return await answer
 
+    async def drain_outboxes(self, queues: list[str]) -> str:
+        """Has the executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
+        self._draining.append(answer := self._loop.create_future())
+        self.send(DrainOutboxes(queues))
+        return await asyncio.shield(answer)
+
     def send(self, message: Down) -> None:
         """Sends a message without blocking. If the process is dead, the message is dropped; ``on_death`` follows."""
         data = frame(message)
@@ -327,12 +342,14 @@ class ExecutorProcess:
                 self.ended(1)
             return False
         for message in self._frames.feed(data):
-            if not isinstance(message, Forked):
+            if isinstance(message, Forked):
+                self.pid = message.pid
+                if self.killed:
+                    self.kill()
+            elif isinstance(message, OutboxesDrained):
+                self._draining.popleft().set_result(message.problem)
+            else:
                 self._on_message(self, message)
-                continue
-            self.pid = message.pid
-            if self.killed:
-                self.kill()
         return True
 
     # Its end
@@ -385,5 +402,7 @@ class ExecutorProcess:
         self._loop.remove_writer(self._sock)
         self._sock.close()
         self._inherited.close()
+        for answer in self._draining:
+            answer.set_result("its executor has ended")
         self._on_death(self, status)
         self._scoreboard.close()

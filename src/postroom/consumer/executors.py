@@ -156,6 +156,11 @@ class Executors:
         """Returns how many events of the queue the executors hold."""
         return sum(executor.load.get(queue, 0) for executor in self._processes)
 
+    async def drain_outboxes(self, queues: list[str]) -> str:
+        """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
+        executor = next((each for each in self.all if each.able), None)
+        return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
+
     def close(self) -> None:
         """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
         for executor in self._processes:

@@ -9,6 +9,8 @@ import signal
 import sys
 import threading
 from collections.abc import Coroutine
+from concurrent.futures import Future
+from functools import partial
 from typing import Any, TypeVar
 
 from postroom.child_processes import handle_signal
@@ -16,9 +18,11 @@ from postroom.endpoint import serve
 from postroom.executor.callers_loop import CallersLoop
 from postroom.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
 from postroom.executor.protocol import Start
+from postroom.relay.until_empty import drain_outboxes
 from postroom.runtime.extension import ConsumerMoment
 from postroom.runtime.runtime import connect
 from postroom.runtime.worker_loop import current_loop
+from postroom.threads import in_background
 
 from .choice import Choice, chosen
 from .health import Health
@@ -26,14 +30,23 @@ from .inline import InlineConsumer
 from .log import Log
 from .metrics import MetricsWriter
 from .schedule_publisher import Schedules
+from .until_empty import UntilEmpty, in_time
 
 T = TypeVar("T")
 
 
-def run(app: str, queues: Choice, flags: dict[str, str], prints: bool, health: tuple[str, int] | None) -> int:
+def run(
+    app: str,
+    queues: Choice,
+    flags: dict[str, str],
+    prints: bool,
+    health: tuple[str, int] | None,
+    until_empty: bool = False,
+) -> int:
     """Consumes in this process until SIGTERM or SIGINT, and returns the exit status. ``prints`` writes a line to
     stdout for every consumed event. ``/healthz`` at the address ``health`` always answers 200, even at a breakpoint.
-    Raises PostroomError if the consumer cannot start."""
+    With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
+    start."""
     named = queues if isinstance(queues, list) else []
     declared = declare(Start(app, flags, [], True, queues=named))
     before_serving(named)
@@ -59,15 +72,23 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool, health: t
         handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
     if health is not None:
         wait(serve(health, {"/healthz": Health().page}))
-    wait(consumer.open(serving))
+    wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
     drain_unused_outbox()
     schedules = Schedules(broker, consumer.deliveries.missed_ticks.is_blocked)
     metrics = MetricsWriter(broker, log.metrics)
     loop.call_soon_threadsafe(schedules.serve, serving)
     writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
+    emptying: Future[str] = Future()
+    if until_empty:
+        waiting = UntilEmpty(broker, consumer.deliveries, schedules, _drain_outboxes).wait()
+        emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
+        emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
     _announce("ready")
     with surrounding:
         consumer.run()
+        problem = "" if emptying.cancel() else emptying.result()
+        if problem:
+            logging.getLogger("postroom").error("%s", problem)
         _announce("stopping")
     _announce("stopped")
     writing.cancel()
@@ -75,7 +96,11 @@ def run(app: str, queues: Choice, flags: dict[str, str], prints: bool, health: t
     wait(metrics.finish())
     wait(log.finish())
     workers_loop.close()
-    return 0
+    return 1 if problem else 0
+
+
+async def _drain_outboxes(queues: list[str]) -> str:
+    return await asyncio.wrap_future(in_background(partial(drain_outboxes, queues)))
 
 
 def _announce(moment: ConsumerMoment) -> None:

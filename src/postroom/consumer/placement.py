@@ -10,6 +10,7 @@ from postroom.executor.protocol import Declared, QueueDeclaration
 from postroom.policy.main_thread import wants_main_thread
 from postroom.queues.assign import DEFAULT_TIMEOUT
 
+from .blocked_loop import BLOCKS_LOOP
 from .deliveries import Deliveries
 from .executor_pool import ExecutorPool
 from .executor_process import ExecutorProcess
@@ -20,8 +21,9 @@ log = logging.getLogger("postroom")
 
 
 class Placement:
-    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, small queues share one
-    pool, and prefork queues another. Each other queue gets its own, as does one whose worker needs the main thread.
+    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, the small plain queues
+    share one pool, the small async ones another, and prefork queues a third. Each other queue gets its own, as does
+    one whose worker needs the main thread or may have blocked a shared event loop.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
@@ -71,13 +73,16 @@ class Placement:
 
         def split(unable: list[QueueDeclaration], reasons: dict[str, str]) -> None:
             """Moves queues whose workers cannot start to a separate pool, so that the others keep running. Each queue
-            whose worker needs the main thread gets its own pool."""
+            whose worker needs the main thread, or may have blocked the event loop, gets its own pool."""
+            blocking = [queue for queue in unable if reasons[queue.name] == BLOCKS_LOOP]
+            for queue in blocking:
+                add([queue], PoolSize(1)).start()
             misplaced = [queue for queue in unable if wants_main_thread(reasons[queue.name])]
             for queue in misplaced:
                 log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
                 self._need_main_thread.add(queue.name)
                 add([queue], PoolSize(queue.processes or 1)).start()
-            if others := [queue for queue in unable if queue not in misplaced]:
+            if others := [queue for queue in unable if queue not in misplaced + blocking]:
                 apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
                 apart.cannot_start({queue.name: reasons[queue.name] for queue in others})
                 apart.start()
@@ -107,7 +112,11 @@ class Placement:
                 shared.append(queue)
             else:
                 groups.append(([queue], PoolSize(queue.processes or 1)))
-        return [(shared, PoolSize(1) if size is None else size.fitted(shared)), *groups] if shared else groups
+        if size is not None:
+            return [(shared, size.fitted(shared)), *groups] if shared else groups
+        # They are kept apart so that a plain worker that computes, hangs or crashes does not hold up the event loop.
+        kinds = ([queue for queue in shared if queue.kind.is_async == is_async] for is_async in (False, True))
+        return [*((group, PoolSize(1)) for group in kinds if group), *groups]
 
     def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
         """Switches to the ``fresh`` pools. The old executors finish their running events and exit."""
@@ -172,8 +181,8 @@ class Placement:
 
 
 def _is_small(queue: QueueDeclaration) -> bool:
-    """Returns whether the queue may share an executor: it needs only one thread, and its events are short, so little
-    is lost if an event of another queue kills the executor."""
+    """Returns whether the queue may share an executor: it runs one event at a time, and these are short, so
+    little is lost if an event of another queue kills the executor."""
     short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
     single = (queue.processes or 1) == (queue.concurrency or 1) == 1
-    return short and single and not queue.kind.is_async and not queue.dedicated
+    return short and single and not queue.dedicated

@@ -47,6 +47,13 @@ class PoolSize(Struct, frozen=True):
         each = min(each, self.threads, queue.recycle_events or each)
         return Bounds(min(total, self.processes), each, min(total, each * self.processes))
 
+    def at_once(self, queues: Sequence[QueueDeclaration], plain: bool, on_loop: bool) -> int:
+        """Returns how many events of these queues one executor can run at a time. It counts those of ``plain``
+        workers, those ``on_loop``, or both."""
+        threads = sum(self.bounds(queue).each for queue in queues if plain and not queue.kind.is_async)
+        tasks = sum(self.bounds(queue).each for queue in queues if on_loop and queue.kind.is_async)
+        return min(threads, self.threads or threads) + tasks
+
     def fitted(self, queues: Sequence[QueueDeclaration]) -> "PoolSize":
         """Returns this size without the processes that these queues could never use."""
         usable = sum(self.bounds(queue).total for queue in queues if not queue.kind.is_async)

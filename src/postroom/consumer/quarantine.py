@@ -111,6 +111,7 @@ class Quarantine:
         queue.suspects_arrived()
         self._deliveries.adapt(queue)
         delay = random.uniform(0.1, MAX_POSTPONE)
+        self._settlement.expect_back(delay)
         order = queue.order_of(event)
         if order is None:
             self._settlement.mark_suspect(event, delay)

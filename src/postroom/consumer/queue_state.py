@@ -14,6 +14,7 @@ from postroom.policy.urgent import IN_A_ROW
 from postroom.queues.assign import DEFAULT_TIMEOUT
 from postroom.wire import headers as h
 
+from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent
 from .key_order import KeyOrder
 from .rate_limits import RateLimits
@@ -44,6 +45,7 @@ class QueueState:
         self.awaits_suspect = False  # a suspect is about to be added to ``alone``
         self.executors = 0  # 0 while none can start
         self.slots = 1  # how many of its events, or batches, can run at a time
+        self.former: ExecutorProcess | None = None  # the blocked executor that it has left; its events there count
         self.feed: Callable[[], None] = lambda: None
         self.run_alone: Callable[[InFlightEvent], None] = self._run_normally
         self.cannot_start = ""  # why no executor can start, as last logged

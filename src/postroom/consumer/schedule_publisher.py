@@ -124,6 +124,7 @@ class ScheduledQueue:
         self._name = str(schedule)
         self._log = SharedLog(broker, stream_of(queue), Record)
         self._agreement = Agreement(self._name, True)
+        self._began = datetime.now(UTC)
         self._own = ""  # our latest claim
         self._failed = ""  # why the broker could not be used, as last logged
         self._rivals: set[str] = set()  # the schedules that other consumers have for this queue, as logged
@@ -147,6 +148,14 @@ class ScheduledQueue:
             finally:
                 await self._log.close()
             await asyncio.sleep(random.uniform(1, 5))
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the events that were due at the start are published, or one waits in a blocked queue."""
+        covered = self._agreement.covered
+        if covered is None or self._agreement.open:
+            return False
+        return self._tick_waits or self._schedule.after(covered) > self._began
 
     async def _begin(self) -> None:
         """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
@@ -233,19 +242,23 @@ class Schedules:
     def __init__(self, broker: Broker, is_blocked: IsBlocked) -> None:
         self._is_blocked = is_blocked
         self._broker = broker
-        self._running: dict[tuple[str, Schedule], asyncio.Task[None]] = {}
+        self._running: dict[tuple[str, Schedule], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:
         """Starts the schedules of these queues, and cancels all others."""
         wanted = {(queue.name, queue.schedule) for queue in queues if queue.schedule is not None}
         for key in self._running.keys() - wanted:
-            self._running.pop(key).cancel()
+            self._running.pop(key)[1].cancel()
         for name, schedule in wanted - self._running.keys():
             scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked)
-            self._running[name, schedule] = asyncio.get_running_loop().create_task(scheduled.run())
+            self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
+
+    def catching_up(self) -> list[str]:
+        """Returns the queues whose schedules have yet to publish events that were due at their start."""
+        return [name for (name, _), (scheduled, _) in self._running.items() if not scheduled.has_caught_up]
 
     async def stop(self) -> None:
-        running = list(self._running.values())
+        running = [task for _, task in self._running.values()]
         self.serve([])
         await asyncio.gather(*running, return_exceptions=True)
 

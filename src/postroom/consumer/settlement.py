@@ -5,6 +5,7 @@ An event whose delivery became invalid cannot be settled yet. Its verdict is kep
 
 import asyncio
 import logging
+import math
 import random
 import socket
 import time
@@ -65,6 +66,7 @@ class Settlement:
         self._log = log
         self.moment = moment
         self.on_buried = on_buried
+        self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
         # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
         self.tasks = BackgroundTasks()
         self._with_hooks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
@@ -249,8 +251,13 @@ class Settlement:
 
     def postpone(self, event: InFlightEvent, delay: float) -> None:
         """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
+        self.expect_back(delay)
         headers = event.delivery.message.headers
         self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
+
+    def expect_back(self, delay: float) -> None:
+        """Records that an event which is ready to run has been put aside for ``delay`` seconds."""
+        self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
 
     def give_back(self, events: Sequence[InFlightEvent]) -> None:
         """Returns unstarted events to the broker. A suspect is marked, so that any consumer isolates it."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections import deque
 from concurrent.futures import Future
 from functools import partial
@@ -13,12 +14,12 @@ from postroom.wire import headers as h
 from postroom.wire.event import event_of
 
 from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
-from .protocol import RUNNING, SENT, Item, Scoreboard
+from .protocol import RUNNING, Item, Scoreboard
 from .report import Report
 from .slot import Slot
 from .stack import of_task
 
-ENFORCE_INTERVAL = 0.25  # seconds
+ENFORCE_INTERVAL = 0.1  # seconds
 _NOTHING_AROUND = contextlib.nullcontext()
 
 
@@ -26,7 +27,7 @@ class Slots:
     """The slots that the async workers of an executor share. Only the loop's thread takes and returns them.
 
     While any is taken, ``loop`` enforces their time limits too, because the main thread may be running a synchronous
-    worker that takes no signals."""
+    worker that takes no signals. The consumer sees from the same timer whether the loop is blocked."""
 
     def __init__(self, scoreboard: Scoreboard, loop: asyncio.AbstractEventLoop | None, *slots: Slot) -> None:
         self._scoreboard = scoreboard
@@ -44,6 +45,7 @@ class Slots:
         return self.all[-1]
 
     def _enforce_later(self) -> None:
+        self._scoreboard.loop_due = time.monotonic() + ENFORCE_INTERVAL
         self._timer = None if self._loop is None else self._loop.call_later(ENFORCE_INTERVAL, self._enforce)
 
     def _enforce(self) -> None:
@@ -67,6 +69,7 @@ class WorkerTasks:
         self._slots = slots
         self._most = 0  # how many events may run at a time
         self._waiting: deque[Job] = deque()
+        self._unstarted: dict[Slot, Job] = {}  # they have a task, but another may block the loop before it runs
         self._is_batch = report.runner.kind.is_batch
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = loop
@@ -80,10 +83,10 @@ class WorkerTasks:
 
     def recall(self) -> list[int]:
         """Removes the events that have not started. Returns their places."""
-        places: list[int] = []
+        jobs = [job for slot in self._unstarted.copy() if (job := self._unstarted.pop(slot, None)) is not None]
         while (job := self._next()) is not None:
-            places += [item.place for item in items_of(job)]
-        return places
+            jobs.append(job)
+        return [item.place for job in jobs for item in items_of(job)]
 
     def _next(self) -> Job | None:
         try:
@@ -103,21 +106,21 @@ class WorkerTasks:
                 self._waiting.appendleft(job)
                 break
             slot = self._slots.take()
-            task = self._loop.create_task(self._consume(job, slot), context=self._runner.context.copy())
+            self._unstarted[slot] = job
+            task = self._loop.create_task(self._consume(slot), context=self._runner.context.copy())
             self._tasks.add(task)  # the loop itself holds it weakly
-            task.add_done_callback(partial(self._ended, job, slot))
+            task.add_done_callback(partial(self._ended, slot))
         if self._end is not None and not self._end.done() and not self._tasks:
             self._end.set_result(None)
 
-    def _ended(self, job: Job, slot: Slot, task: "asyncio.Task[None]") -> None:
+    def _ended(self, slot: Slot, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        # A batch is emptied when it starts.
-        if job if isinstance(job, list) else self._report.scoreboard.states[job.place] == SENT:
+        if (job := self._unstarted.pop(slot, None)) is not None:
             self._waiting.appendleft(job)
         self._slots.free.append(slot)
         self._begin()
 
-    async def _consume(self, job: Job, slot: Slot) -> None:
+    async def _consume(self, slot: Slot) -> None:
         runner = self._runner
         task = asyncio.current_task()
         assert task is not None
@@ -126,7 +129,8 @@ class WorkerTasks:
         slot.stack = partial(of_task, task)
         runner.compose()
         with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
-            await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
+            if (job := self._unstarted.pop(slot, None)) is not None:  # otherwise it was recalled
+                await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
         slot.vacate()
 
     async def _attempt(self, item: Item, slot: Slot) -> None:
@@ -148,10 +152,9 @@ class WorkerTasks:
             item, error if error is None else _cause(error, why), reply, slot.started, not self._waiting
         )
 
-    async def _attempt_batch(self, batch: list[Item], slot: Slot) -> None:
+    async def _attempt_batch(self, items: list[Item], slot: Slot) -> None:
         """Consumes a batch. If it fails, its halves are queued as the next batches, and so get tasks of their own."""
-        report, runner, items = self._report, self._runner, batch.copy()
-        batch.clear()
+        report, runner = self._report, self._runner
         report.scoreboard.mark_all([item.place for item in items], RUNNING)
         good: list[Opened] = []
         for item in items:

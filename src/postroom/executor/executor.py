@@ -103,7 +103,8 @@ def _serve(started: list[Started], threads: int | None, channel: "Channel", log:
     handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
     workers.start()
     drain_unused_outbox()
-    channel.send(Ready())
+    database = current().database
+    channel.send(Ready([] if database is None else database.connection_pools()))
     workers.run(channel.inbox)
 
 

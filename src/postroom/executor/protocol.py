@@ -21,6 +21,7 @@ from postroom.policy.verdict import FailedAttempt
 from postroom.queues.assign import Options, WorkerKind
 from postroom.queues.queue import Throttle
 from postroom.queues.schedule_times import Schedule
+from postroom.runtime.database import ConnectionPool
 from postroom.runtime.extension import ConsumerMoment, Prefork
 from postroom.settings import HistoryOptions
 from postroom.url import masked
@@ -35,7 +36,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 9
+PROTOCOL = 10
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -140,7 +141,9 @@ class Forked(Struct, tag=20, array_like=True):
 
 
 class Ready(Struct, tag=5, array_like=True):
-    """Up: the workers have started, and events may come."""
+    """Up: the workers have started, and events may come. ``pools`` are those of the application's database."""
+
+    pools: list[ConnectionPool] = []
 
 
 class Item(Message, array_like=True, gc=False):
@@ -239,10 +242,22 @@ class Logged(Struct, tag=22, array_like=True):
     lines: list[tuple[str, LogLine]]
 
 
+class DrainOutboxes(Struct, tag=23, array_like=True):
+    """Down, to an executor that is ready: publish the outboxes' rows for these queues. It answers OutboxesDrained."""
+
+    queues: list[str]
+
+
+class OutboxesDrained(Struct, tag=24, array_like=True):
+    """Up: the broker has all of these rows, unless there is a ``problem``."""
+
+    problem: str
+
+
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
-Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork | Announce
+Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork | Announce | DrainOutboxes
 Up = (
     Declared
     | StartFailed
@@ -256,6 +271,7 @@ Up = (
     | Progressed
     | Forked
     | Logged
+    | OutboxesDrained
 )
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -337,12 +353,13 @@ class Scoreboard:
     A slot has seven numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
     time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
     the last two is followed by the start time for which it holds. The seventh is the margin from the executor's
-    limit to the hard one, or negative for the usual margin. The number of slots comes after the last slot.
+    limit to the hard one, or negative for the usual margin. After the last slot come the time at which the
+    event loop's next timer is due, and the number of slots.
     """
 
     def __init__(self, fd: int, slots: int = SLOTS) -> None:
         self.fd = fd
-        states = 56 * slots + 8
+        states = 56 * slots + 16
         size = states + 2 * PLACES
         if os.fstat(fd).st_size < size:
             os.ftruncate(fd, size)
@@ -364,6 +381,15 @@ class Scoreboard:
     def slots(self) -> int:
         """How many slots the executor has added."""
         return self._places[-1]
+
+    @property
+    def loop_due(self) -> float:
+        """The monotonic time at which the event loop should next write this value, while it runs events."""
+        return self._times[-2]
+
+    @loop_due.setter
+    def loop_due(self, moment: float) -> None:
+        self._times[-2] = moment
 
     def add_slot(self) -> int:
         """Returns the number of a new slot."""

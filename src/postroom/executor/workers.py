@@ -13,7 +13,18 @@ from postroom.runtime.worker_loop import current_loop
 from postroom.wire import event
 
 from .own_thread import OwnThread, exit_on_error
-from .protocol import GaveBack, GetStacks, Progressed, Recall, Scoreboard, Stacks, Stop, Work
+from .protocol import (
+    DrainOutboxes,
+    GaveBack,
+    GetStacks,
+    OutboxesDrained,
+    Progressed,
+    Recall,
+    Scoreboard,
+    Stacks,
+    Stop,
+    Work,
+)
 from .report import FLUSH_INTERVAL, Report
 from .runner import QueueRunner
 from .slot import Slot
@@ -100,6 +111,9 @@ class Workers:
                 self._send(GaveBack(queues[message.queue].recall()))
             elif isinstance(message, GetStacks):
                 self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
+            elif isinstance(message, DrainOutboxes):
+                drain = (self._drain_outboxes, message.queues)
+                threading.Thread(target=exit_on_error, args=drain, name="postroom-drain", daemon=True).start()
             elif isinstance(message, Stop):
                 break
         for runner, _ in self._started:
@@ -110,6 +124,11 @@ class Workers:
                 queue.join()
         if self._main is not None:
             self._main.end()
+
+    def _drain_outboxes(self, queues: list[str]) -> None:
+        from postroom.relay.until_empty import drain_outboxes  # most executors do not need it
+
+        self._send(OutboxesDrained(drain_outboxes(queues)))
 
     def _report(self) -> None:
         """Sends buffered outcomes and progress reports to the consumer, at most 50 ms after they were buffered."""

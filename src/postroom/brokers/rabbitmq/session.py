@@ -59,6 +59,7 @@ class RabbitMQSession(Session):
         self._notes = SuspectNotes(connect)
         self._starts: dict[str, StartNotes] = {}
         self._cancelled = CancelledEvents(connect)
+        self._undelivered: set[asyncio.Task[object]] = set()  # tasks that hold events which the listener has not seen
         self._closing = False
         self._logged: set[str] = set()  # warnings since the last reconnection
 
@@ -170,10 +171,18 @@ class RabbitMQSession(Session):
             deliveries = [each for each in deliveries if isinstance(each.tag.subscription, Shard)]
         marked = (each for each in deliveries if each.returns and h.marked(each.message.headers))
         if suspects := [each for each in marked if not self._has_order_key(each)]:
-            self._background.start(self._deliver_with_notes(suspects))
+            self._withhold(self._background.start(self._deliver_with_notes(suspects)))
             deliveries = [each for each in deliveries if each not in suspects]
         if deliveries:
             self.listener.delivered(deliveries)
+
+    def _withhold(self, task: "asyncio.Task[object]") -> None:
+        self._undelivered.add(task)
+        task.add_done_callback(self._undelivered.discard)
+
+    @property
+    def has_undelivered(self) -> bool:
+        return bool(self._undelivered)
 
     def _has_order_key(self, delivery: Delivery) -> bool:
         return delivery.queue in self._ordered and h.KEY in delivery.message.headers
@@ -218,7 +227,7 @@ class RabbitMQSession(Session):
 
     def move_into_shard(self, delivery: Delivery) -> None:
         """Moves an event to the shard of its key. An event without a limit key gets an empty one."""
-        self._background.start(self._into_shard(delivery))
+        self._withhold(self._background.start(self._into_shard(delivery)))
 
     async def _into_shard(self, delivery: Delivery) -> None:
         headers = {h.LIMIT_KEY: "", **delivery.message.headers}
@@ -230,7 +239,7 @@ class RabbitMQSession(Session):
     def count_return(self, delivery: Delivery) -> None:
         """Replaces an event that a classic queue has redelivered by a copy that records this: see ``classic``."""
         if not self._closing:
-            self._copying.start(self._count_return(delivery))
+            self._withhold(self._copying.start(self._count_return(delivery)))
 
     async def _count_return(self, delivery: Delivery) -> None:
         headers = {**delivery.message.headers, messages.RETURNED: True}

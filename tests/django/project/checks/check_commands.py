@@ -59,6 +59,7 @@ def becoming(monkeypatch: pytest.MonkeyPatch) -> Callable[..., argparse.Namespac
         ["--all", "--grace", "3.5", "--in-process", "--broker", "memory://x"],
         ["--all", "--health", "8080", "--verbose", "--each", "--json"],
         ["--all", "--health", "[::1]:8080"],
+        ["--all", "--until-empty"],
     ],
 )
 @pytest.mark.parametrize("command", [["process_queue"], ["postroom", "process_queue"], ["postroom", "process-queue"]])

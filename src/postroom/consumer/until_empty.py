@@ -1,0 +1,179 @@
+"""``process_queue --until-empty``: decides when a consumer has nothing left to do, or cannot finish."""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, Figures
+from postroom.errors import BrokerError
+from postroom.threads import in_background
+
+from .choice import in_short
+from .deliveries import Deliveries
+from .queue_state import QueueState
+from .schedule_publisher import Schedules
+
+log = logging.getLogger("postroom")
+
+PATIENCE: Final = 60.0
+"""Seconds without progress after which the consumer gives up, and between the log lines that say why it goes on."""
+CHECK_INTERVAL: Final = 0.25  # seconds; a delivery that was on its way during one check has arrived by the next
+RETURN_MARGIN: Final = 1.5  # seconds by which a postponed event may be late; RabbitMQ rounds delays up
+
+DrainOutboxes = Callable[[list[str]], Awaitable[str]]
+"""Publishes the outboxes' rows for these queues. Returns why that has failed, or an empty string."""
+
+
+class Unfinished(Struct, frozen=True):
+    """Why the consumer cannot exit yet. It waits for its own ``work`` however long that takes, and for anything else
+    only while there is progress, such as a falling number of ``ready`` events."""
+
+    reason: str
+    work: bool = False
+    ready: float = math.inf
+
+
+class Finished(Struct, frozen=True):
+    """The consumer can do no more. The ``problems`` say why its queues may not be empty."""
+
+    problems: list[str]
+
+
+async def in_time(connecting: Awaitable[None], broker: Broker) -> None:
+    """Awaits the first connection to the broker, but raises BrokerError instead of letting it try for ever."""
+    try:
+        async with asyncio.timeout(PATIENCE):
+            await connecting
+    except TimeoutError:
+        raise BrokerError(
+            f"the queues may not be empty, because {broker.url} has been unreachable for {PATIENCE:g} s"
+        ) from None
+
+
+async def report_slow_import(app: str) -> None:
+    """Logs periodically that the application has not been imported yet. Runs until cancelled."""
+    while True:
+        await asyncio.sleep(PATIENCE)
+        log.info("not finished yet: %s is being imported", app)
+
+
+class UntilEmpty:
+    """Checks the places of an event in the order in which it passes them: the worker that publishes it, the outbox,
+    the broker, and this consumer. It finishes when two checks in a row find nothing, and no event has arrived."""
+
+    def __init__(
+        self, broker: Broker, deliveries: Deliveries, schedules: Schedules, drain_outboxes: DrainOutboxes
+    ) -> None:
+        self._broker = broker
+        self._deliveries = deliveries
+        self._schedules = schedules
+        self._drain_outboxes = drain_outboxes
+
+    async def wait(self) -> str:
+        """Returns an empty string when nothing is ready or running, or else the reason for giving up."""
+        progressed = reported = time.monotonic()
+        before: Finished | Unfinished | None = None
+        turns, ready = self._deliveries.turns, math.inf
+        while True:
+            state, now = await self._check(), time.monotonic()
+            arrived, turns = turns != self._deliveries.turns, self._deliveries.turns
+            if isinstance(state, Finished):
+                if state == before and not arrived:
+                    if state.problems:
+                        return f"the queues may not be empty: {'; '.join(state.problems)}"
+                    log.info("nothing is ready or running")
+                    return ""
+            else:
+                if arrived or state.work or state.ready < ready < math.inf:
+                    progressed = now
+                elif now - progressed >= PATIENCE:
+                    return f"the queues may not be empty, and nothing has moved for {PATIENCE:g} s: {state.reason}"
+                if now - reported >= PATIENCE:
+                    log.info("not finished yet: %s", state.reason)
+                    reported = now
+                ready = state.ready
+            before = state
+            await asyncio.sleep(CHECK_INTERVAL)
+
+    async def _check(self) -> Finished | Unfinished:
+        # Later ticks are left to the next run. Otherwise a worker that is slower than its schedule would never end.
+        if not (late := self._schedules.catching_up()):
+            await self._schedules.stop()
+        if (unfinished := self._in_consumer()) is not None:
+            return unfinished
+        if late:
+            return Unfinished(f"the schedules of {in_short(late)} have not published the events that are due")
+        names = list(self._deliveries.queues)
+        asking = "the outbox"
+        try:
+            async with asyncio.timeout(PATIENCE):
+                can_run = any(queue.executors for queue in self._deliveries.queues.values())
+                if can_run and (problem := await self._drain_outboxes(names)):
+                    return Unfinished(f"the outbox cannot be emptied: {problem}")
+                asking = self._broker.url
+                in_broker = await self._in_broker(names)
+        except TimeoutError:
+            return Unfinished(f"{asking} does not answer")
+        except BrokerError as error:
+            return Unfinished(f"the ready events cannot be counted: {error}")
+        return self._in_consumer() or in_broker
+
+    def _in_consumer(self) -> Unfinished | None:
+        """Returns what this consumer has yet to do. An ordered event that waits for its retry does not count, and nor
+        do those behind it."""
+        deliveries, queues = self._deliveries, self._deliveries.queues.values()
+        if running := {event.delivery.queue for event in deliveries.in_flight.running()}:
+            return Unfinished(f"events of {in_short(sorted(running))} are running", work=True)
+        if not deliveries.connected:
+            return Unfinished(f"{self._broker.url} is unreachable")
+        if starting := [queue.name for queue in queues if not queue.executors and not queue.cannot_start]:
+            return Unfinished(f"the workers of {in_short(starting)} are starting", work=True)
+        if waiting := [queue for queue in queues if queue.waiting or queue.alone or queue.awaits_suspect]:
+            names = in_short([queue.name for queue in waiting])
+            can_start = not all(queue.cannot_start for queue in waiting)
+            return Unfinished(f"events of {names} wait for a limit, a batch or an executor", work=can_start)
+        if time.monotonic() < deliveries.settlement.postponed_until + RETURN_MARGIN:
+            can_start = not any(queue.cannot_start and queue.executors for queue in queues)
+            return Unfinished("events are postponed for a limit, or until they can run in isolation", work=can_start)
+        if deliveries.session.has_undelivered:
+            return Unfinished("events are being moved within the broker")
+        if tasks := deliveries.settlement.tasks.running:
+            return Unfinished("retries or dead letters are being stored", ready=len(tasks))
+        return None
+
+    async def _in_broker(self, names: list[str]) -> Finished | Unfinished:
+        """Counts the ready events. Raises BrokerError."""
+        queues = self._deliveries.queues
+        problems = [f"the worker of {name} cannot start" for name in names if not queues[name].executors]
+        names = [name for name in names if queues[name].executors]
+        # A daemon thread, so that a broker which hangs cannot keep the process alive.
+        answers = await asyncio.wrap_future(in_background(partial(self._broker.all_figures, names)))
+        ready = {}
+        for name, figures in answers.items():
+            if isinstance(figures, BrokerError):
+                raise figures
+            if figures.ready and figures.paused:
+                problems.append(f"{name} is paused and has ready events; to go on: postroom resume {name}")
+            elif figures.ready and not await self._are_behind_retries(queues[name], figures):
+                ready[name] = figures.ready
+        if not ready:
+            return Finished(problems)
+        return Unfinished(
+            f"{in_short(list(ready))} has ready events that the broker does not deliver here; another consumer may"
+            " hold their keys or their limit, or an event of their key may wait for its retry",
+            ready=sum(ready.values()),
+        )
+
+    async def _are_behind_retries(self, queue: QueueState, figures: Figures) -> bool:
+        """Returns whether it is certain that all events which the broker counts as ready wait for the retry of an
+        earlier event of their key: this is the only consumer, it has room, and the broker has nothing to give it."""
+        order = queue.order
+        if order is None or not order.retrying or figures.consumers > 1 or not self._broker.sees_inside:
+            return False
+        return order.by_key().total() < (queue.prefetch or 0) and not await self._deliveries.session.owed(queue.name)

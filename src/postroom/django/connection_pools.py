@@ -1,0 +1,25 @@
+"""The sizes of Django's connection pools, which a consumer compares with its concurrency."""
+
+from typing import Final
+
+from django.db import connections
+
+from postroom.runtime.database import ConnectionPool
+
+DEFAULT_SIZE: Final = 4  # psycopg's ``min_size``, which is the maximum too unless there is a ``max_size``
+
+
+def connection_pools() -> list[ConnectionPool]:
+    """Returns the pools of the PostgreSQL databases. Async events use them too, each from a thread of its own."""
+    pools = []
+    for alias, database in connections.settings.items():
+        options = database["OPTIONS"].get("pool")
+        if options and connections[alias].vendor == "postgresql":
+            given = {} if options is True else options
+            size = given.get("max_size") or given.get("min_size", DEFAULT_SIZE)
+            shortage = (
+                f"Django's pool for the database {alias!r} has at most {size} connections, so events may fail while"
+                ' they wait for one. Raise max_size in its OPTIONS["pool"]'
+            )
+            pools.append(ConnectionPool(size, shortage, for_plain=True, for_async=True))
+    return pools

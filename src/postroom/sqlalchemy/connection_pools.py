@@ -1,0 +1,32 @@
+"""The sizes of the bound engines' pools, which a consumer compares with its concurrency."""
+
+from contextlib import suppress
+from typing import Final
+
+from sqlalchemy import QueuePool
+
+from postroom.errors import SettingsError
+from postroom.runtime.database import ConnectionPool
+
+from .binding import Binding
+
+DEFAULT_SIZE: Final = 5
+DEFAULT_OVERFLOW: Final = 10
+
+
+def connection_pools(binding: Binding) -> list[ConnectionPool]:
+    """Returns the pools that have a size. SQLAlchemy does not reveal ``max_overflow``. So a pool of the default size
+    gets the benefit of the default overflow, and the text for any other names both settings."""
+    pools = []
+    for is_async in (False, True):
+        with suppress(SettingsError):  # the factory has no engine yet
+            engine = binding.async_engine if is_async else binding.engine
+            if engine is not None and isinstance(engine.pool, QueuePool) and (size := engine.pool.size()) > 0:
+                shortage = (
+                    f"the pool of SQLAlchemy's {'async ' if is_async else ''}engine has pool_size={size}, so events"
+                    " may fail while they wait for a connection, unless its max_overflow covers the rest. Raise"
+                    " pool_size"
+                )
+                enough_for = size + DEFAULT_OVERFLOW if size == DEFAULT_SIZE else size
+                pools.append(ConnectionPool(enough_for, shortage, for_plain=not is_async, for_async=is_async))
+    return pools
