@@ -19,6 +19,7 @@ from postroom.runtime.runtime import current
 from postroom.wire.message import Message
 
 from . import database_broker, manage
+from .connection_pools import connection_pools
 from .inbox import Inbox
 from .management.light import become_consumer_early
 from .outbox import (
@@ -28,6 +29,7 @@ from .outbox import (
     open_transactions,
     opened,
     publish_in_transaction,
+    uncommitted,
 )
 from .results import DjangoResults
 from .settings import take_settings
@@ -59,8 +61,10 @@ class DjangoDatabase:
     outboxes = staticmethod(databases)
     open_outbox = staticmethod(opened)
     in_transaction = staticmethod(in_transaction)
+    uncommitted = staticmethod(uncommitted)
     open_transactions = staticmethod(open_transactions)
     broker_url = staticmethod(database_broker.url_of)
+    connection_pools = staticmethod(connection_pools)
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
         await asyncio.to_thread(publish_in_transaction, queue, messages, delay, None)

@@ -20,7 +20,7 @@ from postroom.pasted import OWN_FILE
 from postroom.publish.publish import deliver, surrounded
 from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source
-from postroom.runtime.database import NAME_THE_URL, Bridge, Inbox
+from postroom.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.settings import Settings
@@ -28,6 +28,7 @@ from postroom.wire.message import Message
 
 from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions
 from .binding import Binding
+from .connection_pools import connection_pools
 from .inbox import SQLAlchemyInbox
 from .outbox import Outbox
 from .results import SQLAlchemyResults
@@ -147,7 +148,7 @@ class SQLAlchemyDatabase:
         elif messages:
             write = partial(insert, queue=queue, messages=messages, delay=delay)
             at_once = partial(publish_in_order, queue, messages, delay, deliver)
-            event = held.Held(described(queue, messages), write, at_once, self.binding)
+            event = held.Held(described(queue, messages), write, at_once, self.binding, Uncommitted(queue, messages))
             surrounded(queue, messages, partial(held.hold, uses, event))
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
@@ -168,6 +169,9 @@ class SQLAlchemyDatabase:
 
     def in_transaction(self) -> bool:
         return bool(sessions.candidates(self.binding))
+
+    def uncommitted(self, event_id: str) -> Uncommitted | None:
+        return held.uncommitted(event_id, self.binding)
 
     def prepare(self, transaction: Transaction) -> None:
         self._outbox.serve(transaction)
@@ -204,6 +208,9 @@ class SQLAlchemyDatabase:
 
     def open_outbox(self, name: str) -> Database:
         return self._outbox.open()
+
+    def connection_pools(self) -> list[ConnectionPool]:
+        return connection_pools(self.binding)
 
     def broker_url(self, using: str) -> tuple[str, bool]:
         if using:
