@@ -27,6 +27,11 @@ _OF_OTHER_LIBRARIES: Final = {
     "send": "enqueue(…)",
     "kiq": "aenqueue(…)",
     "schedule": "with_options(delay=…).enqueue(…)",
+    "map": "enqueue_many([…])",
+    "starmap": "enqueue_many([…])",
+    "get_result": "result(id)",
+    "AsyncResult": "result(id)",
+    "revoke": "cancel(id)",
     "using": "with_options(…)",
 }
 """The methods that people know from Celery, Procrastinate, Dramatiq, Taskiq, Huey and Django, with our spelling."""
@@ -142,6 +147,8 @@ _OPTIONS_OF_OTHER_LIBRARIES: Final = {
     "task_id": "event_id",
     "retries": "max_attempts",
     "max_retries": "max_attempts",
+    "retry_delay": "backoff",
+    "default_retry_delay": "backoff",
     "retry_backoff": "backoff",
     "autoretry_for": "retry_rules",
     "time_limit": "timeout",
@@ -155,10 +162,14 @@ _OPTIONS_OF_OTHER_LIBRARIES: Final = {
 def check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:
     """Raises ``error`` for an option that the TypedDict ``known`` does not have, and suggests one that it has."""
     names = [*known.__required_keys__, *sorted(known.__optional_keys__)]  # type: ignore[attr-defined]
-    for name in options.keys() - names:
+    mistakes = []
+    for name in (each for each in options if each not in names):
         ours = _OPTIONS_OF_OTHER_LIBRARIES.get(name)
-        hint = f"; did you mean {ours!r}?" if ours in names else did_you_mean(name, names)
-        raise error(f"{what} has no option {name!r}{hint}")
+        mistakes.append(
+            f"no option {name!r}" + (f"; did you mean {ours!r}?" if ours in names else did_you_mean(name, names))
+        )
+    if mistakes:
+        raise error(f"{what} has {' It has '.join(mistakes)}")
 
 
 def _refuse_method(name: str, method: str, ours: str, /, *args: Any, **kwargs: Any) -> NoReturn:

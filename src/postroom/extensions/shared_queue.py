@@ -50,7 +50,7 @@ def _queue(shared: object, job: str) -> Queue[Any]:
 
 def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> None:
     what = f"job {job!r} shares the queue {queue.name!r}"
-    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB}:
+    for option in options.keys() & QueueOptions.__optional_keys__ - {*_OF_THE_JOB, "unique_by"}:
         raise DeclarationError(
             f"{what}, so {option} applies to all its jobs: write Queue({queue.name!r}, {option}=…), and pass that"
         )
@@ -58,9 +58,9 @@ def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> N
         raise DeclarationError(
             f"{what}, and a schedule needs a queue of its own: schedule another job that enqueues this one"
         )
-    if queue.unique:
+    if queue.unique or "unique_by" in options:
         raise DeclarationError(
-            f"{what}, whose unique_by would let one job replace another: leave out queue=, and give the job unique_by"
+            f"{what}, and unique_by would let one job replace another: give the job a queue of its own"
         )
     if queue.payload is not Any and queue.name not in current().registry.assignments:
         raise DeclarationError(f"{what}, but each job has arguments of its own: declare the queue without a type")

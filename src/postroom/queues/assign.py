@@ -390,6 +390,11 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
     expect(name, "once", options.once, bool, "True or False")
     expect(name, "using", options.using, str | None, "the alias of a database")
     expect(name, "keep_results", options.keep_results, int | float | None, "seconds, such as 86400, or None")
+    for option in Options.__struct_fields__:
+        # Python counts True as a number, but the consumer would refuse it when it reads the declaration.
+        if isinstance(value := getattr(options, option), bool) and option not in ("dedicated", "once"):
+            unit = "seconds, such as 86400" if option == "keep_results" else "a number"
+            raise DeclarationError(f"queue {name!r}: {option} is {value}; give {unit}")
     if options.keep_results is not None and not options.keep_results > 0:
         raise DeclarationError(f"queue {name!r}: keep_results is {options.keep_results} s; give more than 0, or None")
     if kind.is_batch and options.keep_results is not None:
