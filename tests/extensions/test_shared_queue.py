@@ -100,6 +100,20 @@ def test_only_some_jobs_run_once(postroom, tmp_path):
     engine.dispose()
 
 
+def test_two_jobs_that_run_once_may_use_the_same_key(postroom, tmp_path):
+    bind(engine := create_engine(f"sqlite:///{tmp_path}/shop.db"))
+    runs = []
+    jobs = [
+        job("charge", queue="billing", once=True)(lambda: runs.append("charge")),
+        job("receipt", queue="billing", once=True)(lambda: runs.append("receipt")),
+    ]
+    for each in jobs * 2:
+        each.with_options(event_id="order-7").enqueue()
+    postroom.drain()
+    assert runs == ["charge", "receipt"]
+    engine.dispose()
+
+
 def test_a_publish_must_name_the_job(postroom):
     @job(queue="github")
     def star() -> None: ...
@@ -158,7 +172,7 @@ def test_each_job_has_its_own_time_limit_and_name(stage):
     enqueue(stage, "hanging.enqueue(1); known.enqueue(2)")
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [2] and "over its limit of 0.2 s" in stage.log())
-    for name, state in (("hanging", "dead"), ("known", "done")):
+    for name, state in (("hanging", "dead"), ("known", "consumed")):
         stage.until(lambda name=name, state=state: state in search(stage, name))
 
 

@@ -1,6 +1,7 @@
 """``once=True``: the worker runs in a transaction that also records its event's id, unless that is recorded
 already."""
 
+import hashlib
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,9 +50,11 @@ class Once(Extension):
         blocking: Handler = handler if bridge is None else lambda attempt: bridge.wait(handler(attempt))
 
         def run_once(attempt: Attempt) -> Any:
-            if assignment.jobs and not _is_once(assignment, attempt.messages[0]):
+            its = assignment.for_event(attempt.messages[0].headers)
+            if not its.options.once:
                 return handler(attempt)
-            return inbox.recording([event.id for event in attempt.events], partial(_run_new, blocking, attempt))
+            ids = [_recorded_id(its.queue.job, event.id) for event in attempt.events]
+            return inbox.recording(ids, partial(_run_new, blocking, attempt))
 
         if bridge is None:
             return run_once
@@ -77,7 +80,8 @@ class Once(Extension):
             return
         if inbox is None:
             raise Drop("it cancels an event, which can still run, because the worker is not once=True")
-        new = inbox.recording([message.id], bool)
+        job = self._assignments[queue].for_event(message.headers).queue.job
+        new = inbox.recording([_recorded_id(job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
     def maintain(self, queue: str) -> None:
@@ -89,7 +93,8 @@ class Once(Extension):
             return proceed()
         inbox = _inbox(request.queue)
         inbox.start()
-        if inbox.record_at_commit(request.event_id):
+        recorded = _recorded_id(request.job, request.event_id)
+        if inbox.record_at_commit(recorded):
             return proceed()
 
         def cancel_if_new(new: list[int]) -> bool:
@@ -98,7 +103,7 @@ class Once(Extension):
             return bool(new)
 
         try:
-            return bool(inbox.recording([request.event_id], cancel_if_new))
+            return bool(inbox.recording([recorded], cancel_if_new))
         except Retry as error:
             raise PostroomError(
                 f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
@@ -110,9 +115,14 @@ def _is_once(assignment: Assignment, message: Message) -> bool:
 
 
 def _is_once_for_certain(request: CancelRequest) -> bool:
-    """On a shared queue only some jobs may run once, and an id does not tell to which job it belongs."""
+    """On a shared queue an id does not tell to which job it belongs, so the caller must have named the job."""
     jobs = registry.assignments()[request.queue].jobs
-    return all(job.options.once for name, job in jobs.items() if request.job in ("", name))
+    return not jobs or (request.job in jobs and jobs[request.job].options.once)
+
+
+def _recorded_id(job: str, event_id: str) -> str:
+    """Returns the id in the inbox. Jobs that share a queue may use the same idempotency key, and each must run."""
+    return hashlib.sha256(f"{job} {event_id}".encode()).hexdigest() if job else event_id
 
 
 def _inbox(queue: str) -> Inbox:

@@ -5,6 +5,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import ParamSpec, TypeVar
 
+from .attempt import running
 from .extension import Extension
 from .runtime import current
 
@@ -13,10 +14,18 @@ T = TypeVar("T")
 
 
 class LoopThreads(ThreadPoolExecutor):
-    """Runs each call inside the extensions' ``around_thread``, so that it leaves no state behind on its thread."""
+    """Runs each call inside the extensions' ``around_thread``, so that it leaves no state behind on its thread.
+
+    Each queue has threads of its own, so that a job with many calls cannot starve the others that share its loop."""
 
     def __init__(self) -> None:
         super().__init__(thread_name_prefix="asyncio")
+        self._of_queues: dict[str, ThreadPoolExecutor] = {}
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        super().shutdown(wait, cancel_futures=cancel_futures)
+        for threads in list(self._of_queues.values()):
+            threads.shutdown(wait, cancel_futures=cancel_futures)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         managers = [each.around_thread() for each in current().extensions.select(Extension.around_thread)]
@@ -27,4 +36,8 @@ class LoopThreads(ThreadPoolExecutor):
                     stack.enter_context(manager)
                 return function(*args, **kwargs)
 
-        return super().submit(call)
+        if (attempt := running.get()) is None:
+            return super().submit(call)
+        if attempt.queue not in self._of_queues:
+            self._of_queues[attempt.queue] = ThreadPoolExecutor(thread_name_prefix="asyncio")
+        return self._of_queues[attempt.queue].submit(call)
