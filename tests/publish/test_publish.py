@@ -39,8 +39,14 @@ class Sent(list[tuple[str, Message, float]]):
             raise self.fail
         self.extend((queue, message, delay) for message in messages)
 
-    def for_thread(self, act: Any) -> Any:
-        return act
+    async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
+        self.publish(queue, messages, delay, None)
+
+    def for_task(self, start: Any) -> Any:
+        return start()
+
+    def can_wait(self) -> bool:
+        return False
 
 
 @pytest.fixture
@@ -65,7 +71,7 @@ def test_by_name(invites: Queue[Invite], sent: Sent) -> None:
         queue_json_publish("test_invite", {})
     with pytest.raises(WrongPayload, match="missing required field `email`"):
         queue_json_publish("test_invites", {})
-    with pytest.raises(UnknownQueue, match="Invite'> is no queue: give a Queue, or the name of one"):
+    with pytest.raises(UnknownQueue, match="Invite'> is no queue: give a job, a Queue, or the name of one"):
         queue_json_publish(Invite, Invite("a@x"))  # type: ignore[arg-type]
     assert len(sent) == 1
 
