@@ -61,7 +61,7 @@ def prepare(database: Any) -> None:
 
 def release(database: Any, succeeded: bool) -> None:
     """Closes this Django connection and keeps the driver's, if that can be used again. Otherwise it stays open."""
-    driver = database.Database
+    driver = getattr(database, "Database", None)  # a project without DATABASES has a dummy backend
     if not isinstance(driver, _Driver) or (kept := driver.in_use) is None:
         return
     driver.in_use = None
