@@ -136,8 +136,8 @@ def test_versions(stage: Stage) -> None:
     assert newer not in stage.reasons("guests")
     ((_, waiting),) = stage.broker.peek_delayed("guests", 1)
     assert (waiting.id, h.ATTEMPTS in waiting.headers) == (newer, False)
-    unknown = "its payload has version 3, and this worker knows version 2: "
-    assert h.text(waiting.headers, h.LAST_ERROR).startswith(f"waits for newer code: {unknown}")
+    unknown = "its payload has version 3, and this worker knows version 2"
+    assert h.text(waiting.headers, h.LAST_ERROR) == f"waits for newer code: {unknown}"
     assert f"guests {newer} waits for newer code, next try in " in stage.log()
     assert broken in stage.reasons("guests")
     assert any("upgrade() from version 1 raised KeyError" in reason for reason in stage.reasons("guests").values())
