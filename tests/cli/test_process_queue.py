@@ -58,7 +58,7 @@ def test_mistakes(local: Project) -> None:
     assert memory.status == 1
     assert "memory:// lives in one process" in memory.err
     workers = local.folder / "shop" / "workers.py"
-    workers.rename(workers.with_name("tasks.py"))  # as Celery calls it
+    workers.rename(workers.with_name("background.py"))  # no consumer looks there
     idle = local.command("process_queue", "--all")
     assert idle.status == 1
     assert (
