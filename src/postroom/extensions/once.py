@@ -60,7 +60,7 @@ class Once(Extension):
             return run_once
 
         async def run_once_async(attempt: Attempt) -> Any:
-            if assignment.jobs and not _is_once(assignment, attempt.messages[0]):
+            if not assignment.for_event(attempt.messages[0].headers).options.once:
                 return await handler(attempt)
             return await bridge.run(partial(run_once, attempt))
 
@@ -68,9 +68,8 @@ class Once(Extension):
 
     def admit(self, queue: str, message: Message) -> None:
         """Refuses a request, whose second delivery would get no reply, and carries out a cancellation."""
-        inbox = self._inboxes.get(queue)
-        if inbox is not None and not _is_once(self._assignments[queue], message):
-            inbox = None
+        its = self._assignments[queue].for_event(message.headers) if queue in self._assignments else None
+        inbox = self._inboxes.get(queue) if its is not None and its.options.once else None
         if inbox is not None and h.awaits_result(message.headers):
             raise Unsupported(
                 f"queue {queue!r} has a worker declared once=True, which returns no results for requests and flows; "
@@ -78,10 +77,9 @@ class Once(Extension):
             )
         if message.headers.get(h.CANCELS) is not True:
             return
-        if inbox is None:
+        if its is None or inbox is None:
             raise Drop("it cancels an event, which can still run, because the worker is not once=True")
-        job = self._assignments[queue].for_event(message.headers).queue.job
-        new = inbox.recording([_recorded_id(job, message.id)], bool)
+        new = inbox.recording([_recorded_id(its.queue.job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
     def maintain(self, queue: str) -> None:
@@ -108,10 +106,6 @@ class Once(Extension):
             raise PostroomError(
                 f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
             ) from error
-
-
-def _is_once(assignment: Assignment, message: Message) -> bool:
-    return assignment.for_event(message.headers).options.once
 
 
 def _is_once_for_certain(request: CancelRequest) -> bool:

@@ -6,7 +6,7 @@ and the events belong in that database's outbox.
 
 The events of a role that may not write the broker's tables belong there too. The INSERT cannot test that, because
 PostgreSQL checks privileges before it runs a statement, and the error would end the application's transaction.
-Drivers are not told of SET ROLE either. So the first publish checks all roles that the login can assume. Only if one
+A driver cannot see SET ROLE either. So the first publish checks all roles that the login can assume. Only if one
 of them needs the outbox does each publish ask for the privileges of the current role."""
 
 import math
