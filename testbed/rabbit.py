@@ -292,6 +292,28 @@ class RabbitNode:
         routine = ("Channel error on connection", "caused a channel exception")
         return "".join(line for line in self.log().splitlines(True) if not any(each in line for each in routine))
 
+    def is_broken(self) -> bool:
+        """Returns whether the node answers, but cannot store a message in a new quorum queue, which pika tries.
+        RabbitMQ 3.10 has been seen to stay in that state until it is restarted."""
+        import pika
+
+        queue = f"probe-{uuid.uuid4().hex}"
+        parameters = pika.URLParameters(f"{self.url}?blocked_connection_timeout=1&stack_timeout=5&heartbeat=5")
+        try:
+            with pika.BlockingConnection(parameters) as connection:
+                channel = connection.channel()
+                channel.confirm_delivery()
+                channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
+                channel.basic_publish("", queue, b"")
+                channel.queue_delete(queue)
+        except pika.exceptions.NackError:
+            return True
+        except pika.exceptions.ConnectionClosedByBroker as error:
+            return bool(error.reply_code == pika.spec.INTERNAL_ERROR)
+        except (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException):
+            return False  # a test has stopped, frozen or blocked the node
+        return False
+
     def _write_files(self, config: str, plugins: list[str]) -> None:
         cookie = self.folder / ".erlang.cookie"
         cookie.write_text(COOKIE)
@@ -305,12 +327,13 @@ class RabbitNode:
         (self.folder / "advanced.config").write_text(
             "[{rabbit, [{dead_letter_worker_publisher_confirm_timeout, 10000}, {quorum_tick_interval, 20000}]}].\n"
         )
+        # The write-ahead log keeps its default size of 512 MB, so that it does not roll over during the tests. If a
+        # queue is deleted during a rollover, RabbitMQ 3.10 can crash in ra_log_segment_writer.
         # At the level info it logs each connection and several lines for each queue, which takes processor time.
         (self.folder / "rabbitmq.conf").write_text(
             f"listeners.tcp.1 = 127.0.0.1:{self.port}\n"
             "distribution.listener.interface = 127.0.0.1\n"
             "disk_free_limit.absolute = 50MB\n"
-            "raft.wal_max_size_bytes = 64000000\n"
             "log.file.level = error\n" + config
         )
 

@@ -70,8 +70,18 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             gc.enable()
     node = item.config.stash.get(SHARED_NODE, None)
     if report.failed and node is not None and item.get_closest_marker("rabbitmq"):
-        report.sections.append(("RabbitMQ's errors", node.errors()[-8000:]))
+        report.sections.append(("RabbitMQ's errors", _errors_of(node, item)))
     return report
+
+
+def _errors_of(node: rabbit.RabbitNode, item: pytest.Item) -> str:
+    """Returns the end of the node's log. If the node is broken, it returns the line that ``.ci/run`` looks for, and
+    the first crash of the node's storage, which is the likely cause."""
+    errors = node.errors()
+    if not node.is_broken():
+        return errors[-8000:]
+    first = max(0, errors.find("initial call: ra_log"))
+    return f"RABBITMQ IS BROKEN: {item.nodeid}\n{errors[first : first + 4000]}\n…\n{errors[-4000:]}"
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,4 +1,4 @@
-"""Runs ``.ci/run`` on a project with a few tests: only a browser test may fail once without failing the run."""
+"""Runs ``.ci/run`` on a project with a few tests: a test may fail once only if a browser or RabbitMQ is to blame."""
 
 import os
 import re
@@ -92,11 +92,23 @@ def test_a_browser_test_that_fails_once_is_named_and_the_run_passes(project: Pro
     assert "FLAKY" not in again.stdout
 
 
+BREAKS = "print('RABBITMQ IS BROKEN: tests/test_it.py::test_{}'); "
+
+
+def test_a_test_that_fails_once_beside_a_broken_rabbitmq_is_named_and_the_run_passes(project: Project) -> None:
+    ended = project.run(other=BREAKS.format("other") + "fail_once('other')")
+    assert ended.returncode == 0, ended.stdout
+    assert "FLAKY" in ended.stdout.splitlines()[-3]
+    assert ended.stdout.splitlines()[-2] == "tests/test_it.py::test_other"
+
+
 @pytest.mark.parametrize(
     ("browser", "other"),
     [
         pytest.param("pass", "fail_once('other')", id="another test fails once"),
         pytest.param(FAILS_ONCE, "fail_once('other')", id="both fail once"),
+        pytest.param("pass", BREAKS.format("good") + "fail_once('other')", id="RabbitMQ broke in another test"),
+        pytest.param("pass", BREAKS.format("other") + "assert False", id="it fails again with a new RabbitMQ"),
         pytest.param("assert False", "pass", id="a browser test fails again"),
         pytest.param(FAILS_ONCE, "pass\nimport missing", id="a file cannot be imported"),
         pytest.param("d = pathlib.Path('died'); d.exists() or os._exit(d.touch() or 1)", "pass", id="pytest dies"),
