@@ -1,5 +1,6 @@
 """Postroom runs your web application's slow work in the background."""
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -125,4 +126,17 @@ def __getattr__(name: str) -> object:
     for module, names in _LATE.items():
         if name in names:
             return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    missing = f"module {__name__!r} has no attribute {name!r}"
+    # ``from postroom import cli`` asks for a submodule here before it imports it, which is no mistake.
+    caller = sys._getframe().f_back
+    if caller is None or name.startswith("_") or caller.f_globals.get("__name__", "").startswith("importlib."):
+        raise AttributeError(missing)
+    from dis import opname
+
+    from postroom.guesses import NAMES
+
+    if name not in NAMES:
+        raise AttributeError(missing)
+    # An import statement discards the text of an AttributeError, and ``hasattr`` accepts no other error.
+    is_import = opname[caller.f_code.co_code[caller.f_lasti]] == "IMPORT_FROM"
+    raise (ImportError if is_import else AttributeError)(f"{missing}: write {NAMES[name]}")

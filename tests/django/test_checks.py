@@ -280,3 +280,17 @@ def test_a_jobs_module_that_cannot_be_imported_is_reported(tmp_path: Path) -> No
     status, told = site.python("-m", "django", "check")
     assert status == 1
     assert "store.jobs: (postroom.E002) It cannot be imported: NameError" in told
+
+
+@pytest.mark.parametrize(
+    ("guess", "ours"),
+    [
+        ("process_queue --all --burst", "write --until-empty"),
+        ("postroom process_queue --burst", "write --until-empty"),
+        ("postroom worker", "write manage.py postroom process_queue --all"),
+    ],
+)
+def test_a_guessed_command_fails_with_our_spelling(tmp_path: Path, guess: str, ours: str) -> None:
+    status, told = Site(tmp_path, {"store/__init__.py": ""}).python("-m", "django", *guess.split())
+    assert status == 2
+    assert ours in told

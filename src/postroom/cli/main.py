@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from postroom.errors import PostroomError, did_you_mean
+from postroom.guesses import command_hint, wrong_flag
 from postroom.printable import json_escaped, safe_record, show
 from postroom.url import is_text, masked
 
@@ -41,7 +42,9 @@ def main(argv: list[str] | None = None, **provided: object) -> int:
         return 0
     name = words[0].replace("-", "_")
     if name not in VERBS:
-        return _complain(f"there is no command {words[0]!r}{did_you_mean(name, list(VERBS))}", 2)
+        return _complain(f"there is no command {words[0]!r}{command_hint(words[0], VERBS)}", 2)
+    if name == "process_queue" and (wrong := wrong_flag(words)):
+        return _complain(wrong, 2)
     for word in words:
         if not is_text(word):
             wrong = f"the argument {masked(word)!a} is not valid UTF-8: correct it, or your terminal's locale"

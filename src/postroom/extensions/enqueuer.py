@@ -1,11 +1,12 @@
 """The methods with which a job or a flow is started."""
 
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Collection, Coroutine, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, TypedDict, Unpack
 
-from postroom.errors import PostroomError, WrongPayload, did_you_mean
+from postroom.errors import PostroomError, WrongPayload
+from postroom.guesses import METHODS, argument_hint, no_method, option_hint
 from postroom.publish.at_call import coroutine_function, in_callers_transaction
 from postroom.publish.publish import (
     aqueue_json_publish,
@@ -18,23 +19,6 @@ from postroom.queues.queue import Queue
 from postroom.wire.message import Header
 
 P = ParamSpec("P")
-
-_OF_OTHER_LIBRARIES: Final = {
-    "delay": "enqueue(…)",
-    "apply_async": "with_options(delay=…).enqueue(…)",
-    "defer": "enqueue(…)",
-    "defer_async": "aenqueue(…)",
-    "send": "enqueue(…)",
-    "kiq": "aenqueue(…)",
-    "schedule": "with_options(delay=…).enqueue(…)",
-    "map": "enqueue_many([…])",
-    "starmap": "enqueue_many([…])",
-    "get_result": "result(id)",
-    "AsyncResult": "result(id)",
-    "revoke": "cancel(id)",
-    "using": "with_options(…)",
-}
-"""The methods that people know from Celery, Procrastinate, Dramatiq, Taskiq, Huey and Django, with our spelling."""
 
 
 class PublishOptions(TypedDict, total=False):
@@ -79,8 +63,8 @@ class Enqueuer(Generic[P]):
         function.queue, function.own_queue = self._queue.shared or self._queue, self._queue
         for method in ("enqueue", "aenqueue", "enqueue_many", "aenqueue_many", "with_options"):
             setattr(function, method, getattr(self, method))
-        for method, ours in _OF_OTHER_LIBRARIES.items():
-            vars(function).setdefault(method, partial(_refuse_method, function.__name__, method, ours))
+        for method in METHODS:
+            vars(function).setdefault(method, partial(_refuse_method, function.__name__, method))
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Publishes a call, and returns the event's id. Raises the errors of ``queue_json_publish``."""
@@ -118,6 +102,16 @@ class Enqueuer(Generic[P]):
         check_names(f"job {self._name!r}: with_options", options, PublishOptions, PostroomError)
         return Enqueuer(self._queue, self._payloads, {**self._options, **options})
 
+    if not TYPE_CHECKING:  # a type checker would accept every name
+
+        def __getattr__(self, name: str) -> NoReturn:
+            if name in METHODS:
+                _refuse_method(self._name, name)
+            raise AttributeError(
+                f"the result of with_options has no attribute {name!r}: it has enqueue, aenqueue, enqueue_many and "
+                "aenqueue_many, and the job itself has result, status and cancel"
+            )
+
     def _payloads_of(self, calls: Iterable[Any]) -> Iterable[Any]:
         if not isinstance(calls, Iterable) or isinstance(calls, str | Mapping):
             raise WrongPayload(f"{self._name}.enqueue_many takes a list of calls, not {calls!r:.80}")
@@ -139,38 +133,20 @@ class Enqueuer(Generic[P]):
         return others
 
 
-_OPTIONS_OF_OTHER_LIBRARIES: Final = {
-    "countdown": "delay",
-    "eta": "at",
-    "run_after": "at",
-    "priority": "urgent",
-    "task_id": "event_id",
-    "retries": "max_attempts",
-    "max_retries": "max_attempts",
-    "retry_delay": "backoff",
-    "default_retry_delay": "backoff",
-    "retry_backoff": "backoff",
-    "autoretry_for": "retry_rules",
-    "time_limit": "timeout",
-    "soft_time_limit": "timeout",
-    "rate_limit": "rate",
-    "cron": "every",
-    "schedule": "every",
-}
-
-
 def check_names(what: str, options: Mapping[str, Any], known: type, error: type[PostroomError]) -> None:
     """Raises ``error`` for an option that the TypedDict ``known`` does not have, and suggests one that it has."""
     names = [*known.__required_keys__, *sorted(known.__optional_keys__)]  # type: ignore[attr-defined]
-    mistakes = []
-    for name in (each for each in options if each not in names):
-        ours = _OPTIONS_OF_OTHER_LIBRARIES.get(name)
-        mistakes.append(
-            f"no option {name!r}" + (f"; did you mean {ours!r}?" if ours in names else did_you_mean(name, names))
-        )
+    mistakes = [f"no option {name!r}{option_hint(name, names)}" for name in options if name not in names]
     if mistakes:
-        raise error(f"{what} has {' It has '.join(mistakes)}")
+        sentences = [each if each.endswith("?") else f"{each}." for each in mistakes[:-1]]
+        raise error(f"{what} has {' It has '.join([*sentences, mistakes[-1]])}")
 
 
-def _refuse_method(name: str, method: str, ours: str, /, *args: Any, **kwargs: Any) -> NoReturn:
-    raise AttributeError(f"{name} has no method {method}: write {name}.{ours}")
+def hint_for_call(unknown: Collection[str]) -> str:
+    """Returns the end of the error for a call of ``enqueue`` with these keywords, which the function lacks."""
+    are_options = not PublishOptions.__optional_keys__.isdisjoint(unknown)
+    return ("; give options of the publish to with_options" if are_options else "") + argument_hint(unknown)
+
+
+def _refuse_method(name: str, method: str, /, *args: Any, **kwargs: Any) -> NoReturn:
+    raise AttributeError(no_method(name, method))

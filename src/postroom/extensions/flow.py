@@ -16,7 +16,7 @@ from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
 from postroom.queues.retry_rule import RetryRule
 from postroom.runtime.attempt import current_attempt
 
-from .enqueuer import Enqueuer, PublishOptions
+from .enqueuer import Enqueuer, PublishOptions, hint_for_call
 from .flows import signals, steps
 from .flows.calling import call_in_thread
 from .flows.definition import Definition
@@ -152,11 +152,7 @@ class _Payloads:
             call = self._signature.bind(*args, **kwargs)
         except TypeError as error:
             takes = "".join(f"one payload ({name})" for name in self._signature.parameters) or "no payload"
-            hint = (
-                "; give options of the publish to with_options"
-                if PublishOptions.__optional_keys__ & {*kwargs}
-                else ""
-            )
+            hint = hint_for_call([name for name in kwargs if name not in self._signature.parameters])
             raise WrongPayload(f"flow {self._name!r} takes {takes}: {error}{hint}") from None
         call.apply_defaults()
         return call.args[0] if call.args else None

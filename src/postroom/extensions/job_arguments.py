@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from postroom.errors import WrongPayload
 
-from .enqueuer import PublishOptions
+from .enqueuer import hint_for_call
 
 OPEN_IT_YOURSELF: Final = (
     "Only its framework resolves a marker such as Depends(…). Pass a value instead, or open a session or a client "
@@ -69,8 +69,7 @@ class Arguments:
             call = self._signature.bind(*args, **kwargs)
         except TypeError as error:
             names = ", ".join(self._signature.parameters)
-            are_options = not PublishOptions.__optional_keys__.isdisjoint(kwargs.keys() - self._names)
-            hint = "; give options of the publish to with_options" if are_options else ""
+            hint = hint_for_call([name for name in kwargs if name not in self._names])
             raise WrongPayload(f"job {self._job!r} takes ({names}): {error}{hint}") from None
         call.apply_defaults()
         self._refuse_markers(call.arguments.items())

@@ -72,7 +72,7 @@ _options: dict[str, frozenset[str]] = {}
 
 def declares(what: str) -> Callable[[F], F]:
     """Decorates the declaring function whose public name is ``what``. If it is given an option that belongs to
-    another declaring function, the error names that function."""
+    another declaring function or to another task queue, the error says what to write."""
 
     def decorate(declare: F) -> F:
         own = _options[what] = frozenset(signature(declare).parameters)
@@ -80,18 +80,28 @@ def declares(what: str) -> Callable[[F], F]:
         @wraps(declare, updated=())
         def declaring(*given: Any, **options: Any) -> Any:
             for option in options.keys() - own:
-                other = next((other for other, its in _options.items() if option in its), None)
-                if other is not None:
-                    value = options.pop(option)
-                    where = f"{other}(…, {option}={value!r:.80})"
-                    if what == "Queue":
-                        where += f", or to @job(queue=…, {option}={value!r:.80})"
-                    refuse(DeclarationError(f"{what} has no option {option}: that belongs to {where}"), here())
+                if hint := _hint(what, option, options[option]):
+                    del options[option]
+                    refuse(DeclarationError(f"{what} has no option {option}{hint}"), here())
             return declare(*given, **options)
 
         return cast(F, declaring)
 
     return decorate
+
+
+def _hint(what: str, option: str, value: object) -> str | None:
+    """Returns the end of the error for an option that ``what`` lacks, or None if nothing is known about it."""
+    from postroom.guesses import option_hint, our_option, spelling_of_option  # for mistakes only
+
+    ours, own = our_option(option) or option, _options[what]
+    if ours == "name" and "queue" in own:
+        return f": give the name first, as in @{what}({value!r:.80})"
+    other = next((other for other, its in _options.items() if ours in its), None)
+    if other is None or ours in own or (ours == "queue" and option != ours):
+        return option_hint(option, own) if spelling_of_option(option) else None
+    given = f"{ours}={value!r:.80}" if ours == option else f"{ours}=…"
+    return f": that belongs to {other}(…, {given})" + (f", or to @job(queue=…, {given})" if what == "Queue" else "")
 
 
 def name_after(worker: Any, function: Callable[..., Any]) -> None:

@@ -3,7 +3,19 @@
 import copy
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack, is_typeddict, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    NoReturn,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    is_typeddict,
+    overload,
+)
 
 from msgspec import Struct
 
@@ -174,6 +186,17 @@ class Queue(Generic[P]):
         for key in filter(None, (self.order, self.counted_by)):
             key.check(payload)
         return own
+
+    if not TYPE_CHECKING:  # RQ's methods. ``__getattr__`` would slow down the attributes that every publish reads.
+
+        @property
+        def enqueue(self) -> NoReturn:
+            raise AttributeError(
+                "a Queue does not enqueue functions: write @job(queue=…) above the function, and then "
+                "function.enqueue(…) or function.with_options(delay=…).enqueue(…)"
+            )
+
+        enqueue_in = enqueue_at = enqueue_call = enqueue_job = enqueue
 
     def _check(self) -> None:
         name = self.name

@@ -6,12 +6,12 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from postroom.cli.main import main
-from postroom.cli.verbs import VERBS
+from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
 from postroom.django.management.light import become
 from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
-from postroom.errors import did_you_mean
+from postroom.guesses import command_hint, wrong_flag
 from postroom.settings import DJANGO
 
 
@@ -30,8 +30,10 @@ class Command(BaseCommand):
         """Raises CommandError for an unknown verb, and SystemExit if the verb's status is not 0."""
         name, words = options["verb"].replace("-", "_"), _without_options_of_django(options["words"])
         if name not in (*VERBS, "help"):
-            raise CommandError(f"there is no command {name!r}{did_you_mean(name, list(VERBS))}", returncode=2)
+            raise CommandError(f"there is no command {name!r}{by_manage(command_hint(name, VERBS))}", returncode=2)
         if name == "process_queue":
+            if wrong := wrong_flag(words):
+                raise CommandError(wrong, returncode=2)
             call_command(process_queue.Command(), *words)  # by name, it might be the project's own
             return
         if name == "run":

@@ -7,6 +7,7 @@ from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
 from postroom.django.management.light import become
 from postroom.django.management.options import add_skip_checks
+from postroom.guesses import wrong_flag
 
 _OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
 
@@ -21,6 +22,12 @@ class Command(BaseCommand):
         add_skip_checks(parser)
         add_broker_argument(parser)
         process_queue.add_arguments(parser)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        if wrong := wrong_flag(argv[2:]):
+            self.stderr.write(wrong)
+            raise SystemExit(2)
+        super().run_from_argv(argv)
 
     def handle(self, *args: Any, **options: Any) -> None:
         of_django = vars(BaseCommand().create_parser("manage.py", "process_queue").parse_args([]))

@@ -1,0 +1,159 @@
+"""What people guess from other task queues, and how Postroom spells it. Only error messages use these tables.
+
+Each table has our spelling first, and then the names from Celery, RQ, Huey, Dramatiq, Taskiq, arq, Procrastinate and
+Django's tasks that lead to it. None of those names is an alias.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from .errors import did_you_mean
+
+
+def _by_guess(table: Mapping[str, str]) -> dict[str, str]:
+    return {guess: ours for ours, guesses in table.items() for guess in guesses.split()}
+
+
+METHODS: Final = _by_guess(
+    {
+        "{job}.enqueue(…)": "delay defer send submit publish enqueue_call enqueue_job delay_on_commit",
+        "await {job}.aenqueue(…)": "kiq defer_async adelay enqueue_async",
+        "{job}.with_options(delay=…).enqueue(…)": "apply_async schedule enqueue_in send_with_options",
+        "{job}.with_options(at=…).enqueue(…)": "enqueue_at schedule_by_time",
+        "{job}.with_options(…)": "using configure kicker",
+        "{job}.enqueue_many([…])": "map starmap chunks batch_defer bulk_enqueue enqueue_bulk",
+        "await {job}.aenqueue_many([…])": "batch_defer_async",
+        "{job}.result(id)": "get_result AsyncResult wait",
+        "await {job}.aresult(id)": "aget_result wait_result",
+        "{job}.status(id)": "get_status fetch fetch_job is_revoked",
+        "await {job}.astatus(id)": "aget_status",
+        "{job}.cancel(id)": "revoke abort",
+        "{job}(…), which runs it in this process": "apply call acall call_local",
+        "run.step({job}, …) in a @flow": "s si signature",
+        "raise postroom.Retry(after=…) in {job}": "retry",
+        "current_event().progress(…) in {job}": "update_state",
+        "@job(every=…) above {job}": "schedule_by_cron",
+    }
+)
+"""The methods of a job or a flow."""
+
+OPTIONS: Final = _by_guess(
+    {
+        "with_options(delay=…)": "delay countdown defer_by schedule_in run_in",
+        "with_options(at=…)": "at eta run_after run_at defer_until schedule_at",
+        "with_options(expires=…)": "expires ttl max_age",
+        "with_options(urgent=True)": "urgent priority at_front",
+        "with_options(event_id=…)": "event_id task_id job_id",
+        "with_options(headers=…)": "headers meta labels",
+        "@job(max_attempts=…)": "max_attempts retry retries max_retries max_tries attempts retry_on_error",
+        "@job(backoff=…)": "backoff retry_delay default_retry_delay retry_backoff min_backoff",
+        "@job(retry_rules=…)": "retry_rules autoretry_for dont_autoretry_for retry_on retry_when throws",
+        "@job(timeout=…)": "time_limit soft_time_limit job_timeout",
+        "@job(rate=…)": "rate rate_limit ratelimit throttle",
+        "@job(limit=…)": "limit max_concurrency concurrency_limit max_jobs",
+        "@job(unique_by=…)": "unique_by unique queueing_lock",
+        "@job(order_by=…)": "order_by lock",
+        "@job(every=…)": "every cron crontab schedule periodic run_every interval repeat",
+        "@job(keep_results=…)": "keep_results keep_result result_ttl result_expires store_results ignore_result",
+        "@job(queue=…)": "queue queue_name routing_key",
+        "@job(name=…)": "task_name actor_name",
+        "@job(queue=Queue(…, rate=…)) to share a rate, or limit_by= for a rate per key": (
+            "rate_limit_key rate_key rate_limit_group rate_group rate_limiter limiter shared_rate group bucket"
+        ),
+        "current_event() in the function": "bind context pass_context takes_context",
+        "enqueue(1, b=2), with the function's own arguments": "args kwargs",
+        "nothing instead, because that is the default": "acks_late retry_jitter enqueue_on_commit",
+    }
+)
+"""The options of a declaration or a publish. Ours are listed too, because they may be given in the wrong place."""
+
+NAMES: Final = _by_guess(
+    {
+        "@job, from postroom import job": "task shared_task db_task actor Task",
+        '@job(every="5m") or @job(every=cron("0 7 * * *"))': "periodic_task db_periodic_task periodic crontab",
+        "my_job.enqueue(…)": "enqueue enqueue_job send_task delay get_queue",
+        "await my_job.aenqueue(…)": "aenqueue",
+        "my_job.result(id)": "get_result result AsyncResult TaskResult",
+        "await my_job.aresult(id)": "aget_result aresult",
+        "my_job.status(id)": "get_status status get_job",
+        "my_job.cancel(id)": "revoke cancel cancel_job",
+        "current_event()": "current_task current_job get_current_job",
+        "a @flow, whose run.step(…) calls each function": "chain group chord pipeline",
+        "@job, which needs no application object, and configure(broker=…)": "Postroom Celery Huey App Broker",
+        "from postroom.errors import JobFailed": "JobFailed",
+        "from postroom.errors import ResultTimeout": "ResultTimeout",
+    }
+)
+"""The names in the package ``postroom``."""
+
+COMMANDS: Final = _by_guess(
+    {
+        "postroom process_queue --all": "worker workers consume consumer rqworker db_worker run_huey rundramatiq",
+        "postroom process_queue --all, which also publishes the scheduled events": "beat scheduler",
+        "postroom process_queue --all --app MODULE": "-A",
+        "postroom queues": "info status stats inspect",
+        "postroom dashboard": "flower",
+        "postroom purge_queue": "purge empty flush",
+        "postroom publish": "call enqueue defer send",
+        "postroom cancel": "revoke",
+        "postroom event": "result",
+        "postroom dead requeue": "requeue",
+        "postroom pause": "suspend",
+    }
+)
+
+FLAGS: Final = _by_guess(
+    {
+        "--until-empty": "--burst -b --once --one-shot --batch --drain",
+        "--processes N": "--workers -w --num-workers --autoscale",
+        "--processes N or --threads N": "--pool -P --worker-type -k",
+        "--queue Q": "--queue-name",
+        "--app MODULE, or nothing with manage.py": "-A",
+        "@job(recycle_events=…)": "--max-tasks-per-child",
+        "nothing instead, because every consumer publishes the scheduled events": "--beat -B --with-scheduler",
+    }
+)
+"""The flags of ``process_queue``."""
+
+
+def no_method(job: str, method: str) -> str:
+    """Returns the error for one of ``METHODS``."""
+    return f"{job} has no method {method}: write {METHODS[method].format(job=job)}"
+
+
+def spelling_of_option(name: str) -> str | None:
+    """Returns how and where we write this option, if it is a known guess. Those of arq begin with an underscore."""
+    return OPTIONS.get(name.removeprefix("_"))
+
+
+def our_option(name: str) -> str | None:
+    """Returns the name of our option, if one option is all that this guess needs."""
+    found = re.fullmatch(r"@?\w+\((\w+)=[^(]+\)", spelling_of_option(name) or "")
+    return found[1] if found else None
+
+
+def option_hint(name: str, known: Collection[str]) -> str:
+    """Returns the end of the error for an option that is not among those ``known`` in its place."""
+    ours, spelling = our_option(name), spelling_of_option(name)
+    if ours == "queue":
+        return f": write {spelling}. Jobs that share a Queue(…, rate=…) share its rate"
+    if ours in known:
+        return f"; did you mean {ours!r}?"
+    return f": write {spelling}" if spelling else did_you_mean(name, list(known))
+
+
+def argument_hint(names: Iterable[str]) -> str:
+    """Returns the end of the error for keyword arguments of ``enqueue`` that the function does not have."""
+    return "".join(f"; for {name}=, write {ours}" for name in names if (ours := spelling_of_option(name)))
+
+
+def command_hint(word: str, known: Collection[str]) -> str:
+    """Returns the end of the error for an unknown command."""
+    return f": write {COMMANDS[word]}" if word in COMMANDS else did_you_mean(word.replace("-", "_"), list(known))
+
+
+def wrong_flag(words: Iterable[str]) -> str | None:
+    """Returns the error for the first of ``FLAGS`` among the arguments of ``process_queue``, if there is one."""
+    flags = (word.partition("=")[0] for word in words)
+    return next((f"process_queue has no option {flag}: write {FLAGS[flag]}" for flag in flags if flag in FLAGS), None)
