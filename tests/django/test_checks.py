@@ -268,6 +268,19 @@ def test_jobs_that_no_consumer_imports_are_named(tmp_path: Path, first: str) -> 
     assert "or add `import store.views` to a workers.py" in told
 
 
+def test_a_factory_that_is_not_discovered_is_named(tmp_path: Path) -> None:
+    files = {
+        "store/__init__.py": "",
+        "store/factory.py": "from postroom import job\ndef register(name):\n    job(name)(lambda: None)\n",
+        "store/tasks.py": "from .factory import register\nregister('sync')\n",
+        "store/ab_tests.py": a_job("assign"),
+    }
+    _, told = Site(tmp_path, files).python("-m", "django", "check")
+    assert "tasks.py:2: (postroom.W016) What register(…) declares would never run" in told
+    assert "or add `import store.tasks` to a workers.py" in told
+    assert "(postroom.W016) store.ab_tests.assign would never run" in told
+
+
 def test_consumers_find_the_jobs_and_tasks_of_an_app(tmp_path: Path) -> None:
     names = "from postroom.queues import registry; sys.exit(' '.join(registry.assignments()))"
     _, told = Site(tmp_path, SCATTERED).python("-c", f"import sys, postroom.django.project; {names}")

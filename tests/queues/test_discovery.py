@@ -87,12 +87,23 @@ def cached(function):
     return cached(function)
 def create_app():
     postroom.lifespan(print)
+def create_other_app():
+    app = object()
+    @postroom.job
+    def inside(): ...
+    return app
+def make(name):
+    @postroom.job(name)
+    def made(): ...
+    return made
+def make_by_call(name):
+    return postroom.job(name)(lambda: None)
 """
 
 
 def write(folder: Path, files: dict[str, str]) -> None:
     for name, text in {"common.py": COMMON, **files}.items():
-        (folder / "kiosk" / name).parent.mkdir(exist_ok=True)
+        (folder / "kiosk" / name).parent.mkdir(exist_ok=True, parents=True)
         (folder / "kiosk" / name).write_text(text)
 
 
@@ -104,6 +115,14 @@ def write(folder: Path, files: dict[str, str]) -> None:
         {"tasks.py": JOB},
         {"jobs/__init__.py": "", "jobs/mail.py": JOB, "jobs/script.py": FOREIGN, "jobs/tests.py": JOB + FOREIGN},
         {"jobs/mail.py": JOB},
+        {"tasks/ab_tests.py": JOB},
+        {"tasks/test_connection.py": JOB + "@job\ndef test_connection(): ...\n"},
+        {"tasks/migrations.py": JOB},
+        {"tasks/migrations/__init__.py": "", "tasks/migrations/users.py": JOB},
+        {"tasks/__init__.py": "", "tasks/mail/__init__.py": "", "tasks/mail/send.py": JOB},
+        {"tasks/mail/daily/send.py": JOB},
+        {"tasks.py": "from .common import make\ndef other():\n    pass\nsend = make('send')"},
+        {"jobs.py": "from . import common\nfor name in ['send']:\n    common.make_by_call(name)"},
         {"jobs.py": "from .mail import send\n__all__ = ['send']", "mail.py": JOB},
         {"tasks.py": f"import postroom as p\n@p.job(max_attempts=2)\n{SEND}"},
         {"tasks.py": f"from postroom import *\n{SEND}send = job(send)"},
@@ -132,6 +151,8 @@ def test_jobs_and_tasks_are_imported_if_they_declare_something(tmp_path: Path, f
         f"from .common import cached, job\n@cached\n{SEND}",
         f"from .jobs import job\n@job\n{SEND}",
         "from .common import create_app\napp = create_app()\n",
+        "from .common import create_other_app\napp = create_other_app()\n",
+        "from .common import make\ndef later():\n    return make('send')\n",
         "from .mail import send\nsend.enqueue()\n",
         f"from postroom import job\ndef main():\n    @job\n    {SEND}if __name__ == '__main__':\n    main()\n",
         f'"""\n{JOB}"""\n',
@@ -145,6 +166,24 @@ def test_modules_of_these_names_that_are_something_else_are_not_imported(
     write(tmp_path, {file: FOREIGN + source, "mail.py": JOB + FOREIGN})
     discovery.load("kiosk")
     assert {name for name in sys.modules if name.startswith("kiosk.")} == {"kiosk.workers"}
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"tasks/test_mail.py": JOB + FOREIGN + "def test_send(): ..."},
+        {"tasks/mail_tests.py": JOB + FOREIGN + "from django.test import TestCase"},
+        {"tasks/mail_test.py": JOB + FOREIGN + "class MailTests(Base): ..."},
+        {"tasks/mail/tests/workers.py": JOB + FOREIGN},
+        {"tasks/slow_tests/workers.py": JOB + FOREIGN, "tasks/slow_tests/test_mail.py": "def test_send(): ..."},
+        {"tasks/migrations/__init__.py": "", "tasks/migrations/0001_initial.py": JOB + FOREIGN},
+    ],
+    ids=lambda files: next(iter(files)),
+)
+def test_tests_and_migrations_are_not_imported(tmp_path: Path, files: dict[str, str]) -> None:
+    write(tmp_path, files)
+    discovery.load("kiosk")
+    assert not [name for name in sys.modules if name.startswith("kiosk.tasks.")]
 
 
 def test_a_syntax_error_beside_a_job_is_reported(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
     at_start, sources = config.imported_at_start, Sources()
     known = at_start | with_workers | set(jobs)
     loaded = [each for each in _in_registry() if each.module not in known and not each.module.startswith("postroom.")]
-    unloaded = list(_in_unloaded_modules(sources))
+    unloaded = [*_in_unloaded_modules(sources), *_by_factories(sources, jobs)]
     if not loaded and not unloaded:
         return []
     by_consumers = _reached(sources, _imported_by_consumers(sources, jobs), at_start)
@@ -61,17 +61,20 @@ def _in_registry() -> Iterator[Declared]:
 def _in_unloaded_modules(sources: Sources) -> Iterator[Declared]:
     """Yields the declarations in the project's apps that only a command or a function imports, or nothing does."""
     own = filter(None, (_own(sources, app.name) for app in apps.get_app_configs()))
-    for module in (module for package in own for module in _below(package)):
+    for module in (module for package in own for module in package.descendants()):
         if module.name not in sys.modules and "postroom" in module.text:
             for name, line in module.declarations(WORKERS):
                 if name:
                     yield Declared(f"{module.name}.{name}", module.name, f"{module.file}:{line}")
 
 
-def _below(package: Module) -> Iterator[Module]:
-    for module in package.submodules():
-        yield module
-        yield from _below(module)
+def _by_factories(sources: Sources, jobs: list[str]) -> Iterator[Declared]:
+    """Yields the calls that may declare workers in the undiscovered modules of ``jobs`` and ``tasks``."""
+    names = [f"{app.name}.{name}" for app in apps.get_app_configs() for name in ("jobs", "tasks")]
+    for package in filter(None, (_own(sources, name) for name in names)):
+        for module in (package, *package.descendants(with_folders=True)):
+            for name, line in module.factory_calls() if module.name not in jobs else ():
+                yield Declared(f"What {name}(…) declares", module.name, f"{module.file}:{line}")
 
 
 def _imported_by_consumers(sources: Sources, jobs: list[str]) -> Iterator[str]:

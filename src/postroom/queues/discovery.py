@@ -125,8 +125,8 @@ def load_submodule(package: str, name: str) -> None:
 
 
 def job_modules(packages: Iterable[str]) -> list[str]:
-    """Returns the modules ``jobs`` and ``tasks`` of these imported packages, and the modules in packages of these
-    names, if they declare something of Postroom's. That is read from their source, because such a module may as well
+    """Returns the modules ``jobs`` and ``tasks`` of these imported packages, and the modules at any depth below
+    them, if they declare something of Postroom's. That is read from their source, because such a module may as well
     belong to another task queue, or be a script."""
     names = [f"{package}.{name}" for package in packages for name in ("jobs", "tasks")]
     existing = [name for name in names if name in sys.modules or importlib.util.find_spec(name)]
@@ -135,4 +135,5 @@ def job_modules(packages: Iterable[str]) -> list[str]:
     from .module_source import Sources  # late, because most processes do without it
 
     found = filter(None, map(Sources().find, existing))
-    return [each.name for module in found for each in (module, *module.submodules()) if each.declares()]
+    modules = [each for module in found for each in (module, *module.descendants(with_folders=True))]
+    return [each.name for each in modules if each.declares()]

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
 from typing import Final
 
 from .project import is_library
@@ -24,6 +25,10 @@ _IMPORTERS: Final = frozenset({"import_module", "__import__", "import_string", "
 _TAKE_MODULES: Final = _IMPORTERS | {"include", "Celery"}
 _IMPORT: Final = re.compile(r"\n[ \t]*((?:from [\w.]+ )?import (?:\([^)]*\)|.*))")
 _DECORATOR: Final = re.compile(r"\n[ \t]*@([\w.]+)")
+_DEFINITION: Final = re.compile(r"(?m)^(?:def|async def|class) .*(?:\n(?:[ \t)#].*|$))*")
+_CALL: Final = re.compile(r"(?<![\w.])([\w.]+)\(")
+_TEST: Final = re.compile(r"(?m)^(?:(?:async )?def (?=test)|class (?=\w*Test(?:s|Case)?\(|Test))(\w+)")
+_TEST_IMPORT: Final = re.compile(r"(?m)^(?:from|import) (?:pytest|unittest|django\.test|postroom\.testing)\b")
 _NOT_AT_IMPORT: Final = r"__name__ == '__main__'|'__main__' == __name__|(\w+\.)?TYPE_CHECKING"
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -64,12 +69,18 @@ class Module:
             return self._spec.loader.get_source(self._spec.name) or ""  # type: ignore[union-attr]
         return ""
 
-    def submodules(self) -> Iterator["Module"]:
-        """Yields the modules of this package, except its tests, its migrations and its script."""
-        for each in pkgutil.iter_modules(self.folders):
-            is_skipped = re.fullmatch(r"__main__|conftest|migrations|tests?(_.*)?|.*_tests?", each.name)
-            if not is_skipped and (module := self._sources.find(f"{self.name}.{each.name}")):
+    def submodules(self, with_folders: bool = False) -> Iterator["Module"]:
+        """Yields the modules of this package, except its tests, its migrations and its script. ``with_folders``
+        includes packages that have no ``__init__.py``."""
+        for module in self._children(with_folders):
+            if not (module.name.endswith(".__main__") or module._is_test() or module._is_migrations()):
                 yield module
+
+    def descendants(self, with_folders: bool = False) -> Iterator["Module"]:
+        """Yields the ``submodules`` at every depth."""
+        for module in self.submodules(with_folders):
+            yield module
+            yield from module.descendants(with_folders)
 
     def declares(self) -> bool:
         """Returns whether importing this module declares something of Postroom's, or it consists of imports of which
@@ -93,6 +104,15 @@ class Module:
                     yield node.name, node.decorator_list[0].lineno
             elif isinstance(node, ast.Call) and search.finds(self, _dotted(node), False):
                 yield "", node.lineno
+
+    def factory_calls(self) -> Iterator[tuple[str, int]]:
+        """Yields the name and line of each call at import whose function, in any module, declares a worker. That
+        function may as well be an application's factory, which is why ``declares`` does not count them all."""
+        if self._may_declare() and self._tree is not None:
+            search = _Search(WORKERS, self)
+            for node in _at_import(self._tree.body):
+                if isinstance(node, ast.Call) and search.finds(self, _dotted(node), True):
+                    yield _dotted(node), node.lineno
 
     def imports(self, in_functions: bool = False) -> Iterator[str]:
         """Yields the names that this module imports, which may be those of attributes, or ``ANY_MODULE``."""
@@ -130,12 +150,41 @@ class Module:
             return None
         return self._sources.find(name)
 
+    def _children(self, with_folders: bool = False) -> Iterator["Module"]:
+        names = {each.name for each in pkgutil.iter_modules(self.folders)}
+        for folder in self.folders if with_folders else ():
+            with suppress(OSError):
+                found = [each for each in Path(folder).iterdir() if each.is_dir() and not each.is_symlink()]
+                names.update(each.name for each in found if each.name.isidentifier() and each.name != "__pycache__")
+        return filter(None, (self._sources.find(f"{self.name}.{name}") for name in sorted(names)))
+
+    def _is_test(self) -> bool:
+        """A name such as ``ab_tests`` or ``test_connection`` is not enough, because a module of jobs may have it."""
+        name = self.name.rpartition(".")[2]
+        if name in ("conftest", "test", "tests"):
+            return True
+        return bool(re.fullmatch(r"test_.*|.*_tests?", name)) and self._has_tests()
+
+    def _has_tests(self) -> bool:
+        if _TEST_IMPORT.search(self.text) or any(each._has_tests() for each in self._children()):
+            return True
+        tests = set(_TEST.findall(self.text))
+        return bool(tests and tests.difference(name for name, _ in self.declarations(WORKERS)))
+
+    def _is_migrations(self) -> bool:
+        """Django's migrations are numbered, and Alembic's have an ``env.py``."""
+        return self.name.endswith(".migrations") and any(
+            re.fullmatch(r"\d.*|env", each.name) for each in pkgutil.iter_modules(self.folders)
+        )
+
     def _may_declare(self) -> bool:
-        """Looks only at the imports and the decorators, because parsing the whole module would delay the start."""
+        """Looks only at the imports, the decorators and the calls outside functions and classes, because parsing the
+        whole module would delay the start."""
         if "postroom" in self.text and self._tree is not None:
             return True
         search = _Search(DECLARATIONS, self)
         names = {*_DECORATOR.findall("\n" + self.text), *(name for name in DECLARATIONS if name in self.text)}
+        names.update(_CALL.findall(_DEFINITION.sub("", self.text)))
         if not names:
             return False
         trees = filter(None, map(_parse, _IMPORT.findall("\n" + self.text)))
@@ -158,7 +207,8 @@ class _Search:
 
     def finds(self, module: Module, name: str, decorates: bool) -> bool:
         """Returns whether the dotted name means such a function in the module. A function that uses one counts if it
-        ``decorates``, or if it is in the first module. Any other may be an application factory."""
+        ``decorates``, or if it is in the first module. Any other may be an application factory, so it counts only
+        if it returns what it has declared."""
         key, variable = (module.name, name, decorates), (module.name, name.partition(".")[0])
         if name and key not in self._found and variable not in self._open:
             self._open.add(variable)
@@ -182,7 +232,7 @@ class _Search:
             return name in map(_dotted, targets) and self._is_used(module, [node.value], decorates)
         elif isinstance(node, _FUNCTIONS):
             may_wrap = decorates or module is self._start
-            return may_wrap and node.name == name and self._is_used(module, node.body, decorates)
+            return node.name == name and self._is_used(module, node.body if may_wrap else _returned(node), decorates)
         else:
             return False
         return any(self._is_imported(module, each, decorates) for each in names)
@@ -221,6 +271,21 @@ def _at_import(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
             yield from _at_import(node.orelse)
         elif not isinstance(node, (*_FUNCTIONS, ast.Lambda)):
             yield from _at_import(ast.iter_child_nodes(node))
+
+
+def _returned(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[ast.AST]:
+    """Yields a function's imports, and the expressions and decorators that make the values which it returns."""
+    nodes = list(_at_import(function.body))
+    values = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
+    names = {each.id for value in values for each in ast.walk(value) if isinstance(each, ast.Name)}
+    yield from values
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            yield node
+        elif isinstance(node, _FUNCTIONS) and node.name in names:
+            yield from node.decorator_list
+        elif isinstance(node, ast.Assign) and not names.isdisjoint(map(_dotted, node.targets)):
+            yield node.value
 
 
 def _dotted(node: ast.AST) -> str:
