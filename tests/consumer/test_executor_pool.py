@@ -28,6 +28,13 @@ def test_the_first_start_fails(stage: Stage) -> None:
     assert "SystemExit: 3" in stage.log(exits)
 
 
+def test_declarations_that_cannot_be_decoded_fail_the_start(stage: Stage) -> None:
+    (stage.folder / "mistyped.py").write_text(f"{GOOD}queue.max_crashes = '3'")
+    assert stage.consumer("--all", app="mistyped", PYTHONPATH=f"{stage.folder}:src:.").wait(PATIENCE) == 1
+    assert "mistyped cannot be started" in stage.log()
+    assert "has a value of the wrong type: Expected `int`, got `str`" in stage.log()
+
+
 def test_gevents_threads_are_refused(stage: Stage) -> None:
     (stage.folder / "greenlets.py").write_text(f"from gevent import monkey\nmonkey.patch_all()\n{GOOD}")
     for flags in ((), ("--in-process",)):

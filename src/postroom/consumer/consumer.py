@@ -117,7 +117,7 @@ async def consume(options: Options, watch: Watch) -> int:
             importing.add_done_callback(lambda _: reporting.cancel())
         if not await stop.unless_before(importing):
             importing.cancel()
-            return 0
+            return int(stop.failed)
         consumer = Consumer(options, executors, stop, *importing.result())
         return await consumer.run(systemd, health, hangs_up and not foreground, watch)
     finally:
@@ -200,7 +200,7 @@ class Consumer:
         opening = loop.create_task(in_time(connecting, self._broker) if until_empty else connecting)
         if not await self._stop.unless_before(opening):
             opening.cancel()
-            return 0
+            return int(self._stop.failed)
         opening.result()
         self._keep_history(self._served)
         self._pools.start(self._first, self._declared, self._served)

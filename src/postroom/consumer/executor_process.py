@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, ValidationError
 
 from postroom.child_processes import python
 from postroom.executor.protocol import (
@@ -34,6 +34,7 @@ from postroom.executor.protocol import (
     Scoreboard,
     Serve,
     Start,
+    StartFailed,
     Stop,
     Up,
     Work,
@@ -341,7 +342,13 @@ class ExecutorProcess:
             if not self.pid:  # the fork has failed, so there is no process to reap
                 self.ended(1)
             return False
-        for message in self._frames.feed(data):
+        try:
+            messages = self._frames.feed(data)
+        except ValidationError as error:
+            if self.queues:  # it has started, so the message is not its declarations
+                raise
+            messages = [StartFailed(f"an option of a queue or a worker has a value of the wrong type: {error}")]
+        for message in messages:
             if isinstance(message, Forked):
                 self.pid = message.pid
                 if self.killed:
