@@ -3,7 +3,7 @@
 import os
 import time
 
-from postroom import job
+from postroom import Queue, job
 
 from .acts import note
 
@@ -31,7 +31,24 @@ def on_its_own(n: int) -> None:
     note("end", n=n)
 
 
+hourly = Queue("hourly", rate="1/h")
+
+
+@job(queue=hourly)
+def rare(n: int) -> None:
+    note("end", n=n)
+
+
+@job(queue=hourly, **DEPLOYED)
+def changed_rare(n: int) -> None:
+    note("end", n=n)
+
+
 if DEPLOYED:
+
+    @job(queue=hourly)
+    def new_rare(n: int) -> None:
+        note("end", n=n)
 
     @job(queue="github")
     def added(n: int) -> None:

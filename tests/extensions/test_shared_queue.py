@@ -1,5 +1,7 @@
 """``@job(queue=…)``: several jobs on one queue."""
 
+import sys
+
 import pytest
 from sqlalchemy import create_engine, text
 
@@ -14,12 +16,12 @@ from postroom import (
     queue_json_publish,
     queue_json_request,
 )
-from postroom.errors import DeclarationError, PostroomError, WrongPayload
+from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
 from postroom.sqlalchemy import bind, current_session
 from testbed.waiting import PATIENCE
-from tests.consumer.conftest import stage
+from tests.consumer.conftest import anywhere, stage
 
-__all__ = ["stage"]
+__all__ = ["anywhere", "stage"]
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 
@@ -94,7 +96,7 @@ def test_only_some_jobs_run_once(postroom, tmp_path):
         charge.with_options(event_id="charge").enqueue()
         notify.with_options(event_id="notify").enqueue()
     postroom.drain()
-    assert runs == ["charge", "notify", "notify"]
+    assert runs == ["charge", "notify@notify", "notify@notify"]
     assert (cancel_event(charge, "to come"), cancel_event(notify, "to come too")) == (True, False)
     assert queue_json_request(notify, {}) == "sent"
     engine.dispose()
@@ -112,6 +114,39 @@ def test_two_jobs_that_run_once_may_use_the_same_key(postroom, tmp_path):
     postroom.drain()
     assert runs == ["charge", "receipt"]
     engine.dispose()
+
+
+def named(name):
+    return job(name, queue="billing", keep_results=60)(lambda: name)
+
+
+def test_two_jobs_with_the_same_key_have_their_own_status_result_and_cancellation(postroom):
+    charge, receipt, refund = map(named, ("charge", "receipt", "refund"))
+    ids = [each.with_options(event_id="order-7").enqueue() for each in (charge, receipt, refund)]
+    assert refund.cancel("order-7") is True
+    assert [each.status("order-7").state for each in (charge, receipt, refund)] == ["ready", "ready", "unknown"]
+    assert [charge.result("order-7"), receipt.result("order-7")] == ["charge", "receipt"]
+    with pytest.raises(JobFailed, match="it was cancelled"):
+        refund.result(ids[2])
+    assert ids == ["order-7@charge", "order-7@receipt", "order-7@refund"]
+    assert charge.result(ids[0]) == event_status("billing", ids[0]).result == "charge"
+    assert charge.with_options(event_id=ids[0]).enqueue() == ids[0]
+    with pytest.raises(PostroomError, match=r"x@charge.* 1 to 128 printable"):
+        charge.with_options(event_id="x" * 122).enqueue()
+
+
+@pytest.mark.parametrize("enqueue", [
+    lambda its: its.enqueue(),
+    lambda its: its.enqueue_many([()])[0],
+    lambda its: queue_json_publish("billing", {}, name="charge"),
+])  # fmt: skip
+def test_a_job_does_not_answer_for_the_id_of_another(postroom, enqueue):
+    charge, receipt = named("charge"), named("receipt")
+    event_id = enqueue(charge)
+    assert (receipt.status(event_id).state, receipt.cancel(event_id)) == ("unknown", False)
+    assert charge.result(event_id) == "charge"
+    with pytest.raises(ResultTimeout, match="the id may be wrong"):
+        receipt.result(event_id)
 
 
 def test_a_publish_must_name_the_job(postroom):
@@ -152,6 +187,20 @@ def test_what_cannot_be_shared_is_refused(declare, said):
         declare()
 
 
+@pytest.mark.parametrize("modules", [("gh_jobs", "gh_queues"), ("gh_queues", "gh_jobs")])
+def test_a_name_cannot_stand_for_the_queue_of_another_module(tmp_path, monkeypatch, modules):
+    (tmp_path / "gh_jobs.py").write_text("from postroom import job\n@job(queue='gh')\ndef star(): ...")
+    (tmp_path / "gh_queues.py").write_text("from postroom import Queue\ngh = Queue('gh', rate='10/s')")
+    monkeypatch.syspath_prepend(tmp_path)
+    said = r"Queue at \S+gh_queues.py:2, but the job at \S+gh_jobs.py:2 gives only its name.* write @job\(queue=gh\)"
+    try:
+        __import__(modules[0])
+        with pytest.raises(DeclarationError, match=said):
+            __import__(modules[1])
+    finally:
+        sys.modules.pop(modules[0], None)
+
+
 def enqueue(stage, code):
     assert stage.fork("-c", f"from {APP} import *; {code}", DEPLOYED="yes").wait(PATIENCE) == 0, stage.log()
 
@@ -168,15 +217,32 @@ def test_what_the_code_does_not_know_waits_and_blocks_nothing(stage):
     stage.until(lambda: sorted(stage.ns()) == [1, 2, 3, 4])
 
 
+def test_what_the_code_does_not_know_uses_none_of_the_rate(anywhere):
+    enqueue(anywhere, "new_rare.enqueue_many([(1,)] * 3); changed_rare.enqueue(2); rare.enqueue_many([(3,), (4,)])")
+    anywhere.consumer("--queue", "hourly", app=APP)
+    anywhere.until(lambda: anywhere.ns() == [3], 20)
+    anywhere.until(lambda: anywhere.log().count("does not know the job 'new_rare'") >= 3)
+    anywhere.until(lambda: "knows version 1" in anywhere.log())
+    assert anywhere.ns() == [3]
+
+
+def test_commands_find_the_id_that_enqueue_returns(stage):
+    enqueue(stage, "print('id:', known.enqueue(1))")
+    event_id = stage.log().partition("id: ")[2].split()[0]
+    stage.consumer("--all", app=APP)
+    stage.until(lambda: "consumed" in command(stage, "search", event_id))
+    assert "consumed" in command(stage, "event", event_id)
+
+
 def test_each_job_has_its_own_time_limit_and_name(stage):
     enqueue(stage, "hanging.enqueue(1); known.enqueue(2)")
     stage.consumer("--all", app=APP)
     stage.until(lambda: stage.ns() == [2] and "over its limit of 0.2 s" in stage.log())
     for name, state in (("hanging", "dead"), ("known", "consumed")):
-        stage.until(lambda name=name, state=state: state in search(stage, name))
+        stage.until(lambda name=name, state=state: state in command(stage, "search", "--name", name))
 
 
-def search(stage, name):
+def command(stage, *arguments):
     before = len(stage.log())
-    assert stage.fork("-m", "postroom", "search", "--name", name, "--app", APP).wait(PATIENCE) in (0, 1)
+    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) in (0, 1)
     return stage.log()[before:]

@@ -14,7 +14,7 @@ from postroom.executor.protocol import QueueDeclaration
 from postroom.policy.blame import WITH_CONSUMER
 from postroom.policy.failures import Failures
 from postroom.policy.report import InHand, WorkerReport
-from postroom.policy.verdict import Moment, Reschedule
+from postroom.policy.verdict import Moment, Reschedule, why_newer
 from postroom.wire import headers as h
 
 from .executors import Executors
@@ -216,6 +216,11 @@ class Deliveries:
             return
         if queue.declaration.schedule is not None and self.missed_ticks.drop_if_replaced(event, queue):
             return
+        jobs, throttle = queue.declaration.jobs, queue.declaration.throttle
+        # In an executor such an event would count as a start, and delay the other jobs.
+        if jobs and throttle and throttle.interval and (why := _why_newer(event, jobs)):
+            self.settlement.needs_newer_code(event, why)
+            return
         prefork = queue.declaration.prefork
         if prefork is not None and prefork.intervals and (delay := self._too_early(event, prefork.intervals)):
             self.settlement.postpone(event, delay)
@@ -339,3 +344,13 @@ class Deliveries:
             else:
                 found = found or False
         return found
+
+
+def _why_newer(event: InFlightEvent, jobs: dict[str, int]) -> str:
+    """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
+    job is left to an executor, which ends it."""
+    headers = event.delivery.message.headers
+    name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
+    if not name or (deadline is not None and deadline <= time.time()):
+        return ""
+    return why_newer(headers, jobs.get(name))

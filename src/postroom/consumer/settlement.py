@@ -230,6 +230,10 @@ class Settlement:
         self._log.verdict(event.delivery, verdict)
         self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
 
+    def needs_newer_code(self, event: InFlightEvent, why: str) -> None:
+        """Postpones an event that only newer code can read, as if an executor had found that out."""
+        self._failed(event, Failed(FailureKind.NEWER, why, "", 0.0, 0.0, queue=event.delivery.queue, places=[]))
+
     def replaced(self, event: InFlightEvent) -> None:
         """Drops an event that ``unique_by`` has found to be a duplicate."""
         self._log.replaced(event.delivery)

@@ -277,6 +277,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         prefork=next(filter(None, preforks), None),
         search_by=queue.search_by,
         keep_details=queue.keep_details,
+        jobs={name: job.queue.version for name, job in assignment.jobs.items()},
     )
 
 

@@ -61,7 +61,8 @@ class Start(Struct, tag=1, array_like=True):
 
 
 class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
-    """The options of a queue and its worker, as the consumer needs them."""
+    """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has the
+    version of each."""
 
     name: str
     kind: WorkerKind
@@ -76,6 +77,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     prefork: Prefork | None = None
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
+    jobs: dict[str, int] | None = None
 
 
 class Declared(Struct, tag=2, array_like=True):

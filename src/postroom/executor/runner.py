@@ -12,7 +12,7 @@ from threading import Event
 from typing import Any, NoReturn
 
 from postroom.errors import Unsupported
-from postroom.policy.verdict import FailureKind
+from postroom.policy.verdict import FailureKind, why_newer
 from postroom.printable import safe_record
 from postroom.queues.assign import Assignment, WorkerKind
 from postroom.queues.class_attributes import name_instance
@@ -172,9 +172,8 @@ class QueueRunner:
         """Returns the payload, upgraded if it has an older version. Raises Undecodable."""
         version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
         queue = self._queue_of_job(headers) if self._assignment.jobs else self.queue
-        if version > queue.version:  # even if it can be decoded, it may have a new field or another meaning
-            known = f"its payload has version {version}, and this worker knows version {queue.version}"
-            raise Undecodable(known, FailureKind.NEWER)
+        if version > queue.version:
+            raise Undecodable(why_newer(headers, queue.version), FailureKind.NEWER)
         try:
             return _upgraded(queue, body, version) if version < queue.version else queue.codec.decode(body)
         except BadBody as error:
@@ -184,7 +183,7 @@ class QueueRunner:
         if not (name := h.name_of(headers)):
             raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
         if (job := self._assignment.jobs.get(name)) is None:
-            raise Undecodable(f"this worker does not know the job {name!r}", FailureKind.NEWER)
+            raise Undecodable(why_newer(headers, None), FailureKind.NEWER)
         return job.queue
 
     def stop(self) -> None:

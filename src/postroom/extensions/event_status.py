@@ -6,12 +6,12 @@ from typing import Any, Literal
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
-from postroom.queues.queue import QueueLike
+from postroom.queues.queue import Queue, QueueLike
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody, parse
 from postroom.wire.event import Progress
-from postroom.wire.message import may_be_id
+from postroom.wire.message import id_for_job, may_be_id
 from postroom.wire.response import ResponseStruct
 
 from .flows.record import SUSPENDED, stored_in
@@ -56,17 +56,18 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
     Raises UnknownQueue, BrokerError if the broker does not answer, and PostroomError on a running event loop."""
     refuse_on_a_loop("event_status", "aevent_status")
-    return _status(registry.queue(queue).name, event_id)
+    return _status(registry.queue(queue), event_id)
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """``event_status`` for async code."""
     import asyncio
 
-    return await asyncio.to_thread(_status, registry.queue(queue).name, event_id)
+    return await asyncio.to_thread(_status, registry.queue(queue), event_id)
 
 
-def _status(queue: str, event_id: str) -> EventStatus:
+def _status(declared: Queue[Any], event_id: str) -> EventStatus:
+    queue, event_id = declared.name, id_for_job(declared.job, event_id)
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
     found = known_status(queue, event_id)

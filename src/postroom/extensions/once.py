@@ -1,7 +1,6 @@
 """``once=True``: the worker runs in a transaction that also records its event's id, unless that is recorded
 already."""
 
-import hashlib
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,7 +19,7 @@ from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, 
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.wire import headers as h
-from postroom.wire.message import Message
+from postroom.wire.message import Message, id_for_job
 
 log = logging.getLogger("postroom")
 
@@ -53,7 +52,8 @@ class Once(Extension):
             its = assignment.for_event(attempt.messages[0].headers)
             if not its.options.once:
                 return handler(attempt)
-            ids = [_recorded_id(its.queue.job, event.id) for event in attempt.events]
+            # Another program may have published an id without its job.
+            ids = [id_for_job(its.queue.job, event.id) for event in attempt.events]
             return inbox.recording(ids, partial(_run_new, blocking, attempt))
 
         if bridge is None:
@@ -79,7 +79,7 @@ class Once(Extension):
             return
         if its is None or inbox is None:
             raise Drop("it cancels an event, which can still run, because the worker is not once=True")
-        new = inbox.recording([_recorded_id(its.queue.job, message.id)], bool)
+        new = inbox.recording([id_for_job(its.queue.job, message.id)], bool)
         raise Drop("cancelled: it will not run" if new else "not cancelled: it has run before")
 
     def maintain(self, queue: str) -> None:
@@ -91,8 +91,7 @@ class Once(Extension):
             return proceed()
         inbox = _inbox(request.queue)
         inbox.start()
-        recorded = _recorded_id(request.job, request.event_id)
-        if inbox.record_at_commit(recorded):
+        if inbox.record_at_commit(request.event_id):
             return proceed()
 
         def cancel_if_new(new: list[int]) -> bool:
@@ -101,7 +100,7 @@ class Once(Extension):
             return bool(new)
 
         try:
-            return bool(inbox.recording([recorded], cancel_if_new))
+            return bool(inbox.recording([request.event_id], cancel_if_new))
         except Retry as error:
             raise PostroomError(
                 f"{request.queue} {request.event_id} cannot be cancelled now, try again: {error}"
@@ -109,14 +108,9 @@ class Once(Extension):
 
 
 def _is_once_for_certain(request: CancelRequest) -> bool:
-    """On a shared queue an id does not tell to which job it belongs, so the caller must have named the job."""
+    """On a shared queue the caller must have named a job that is ``once=True``."""
     jobs = registry.assignments()[request.queue].jobs
     return not jobs or (request.job in jobs and jobs[request.job].options.once)
-
-
-def _recorded_id(job: str, event_id: str) -> str:
-    """Returns the id in the inbox. Jobs that share a queue may use the same idempotency key, and each must run."""
-    return hashlib.sha256(f"{job} {event_id}".encode()).hexdigest() if job else event_id
 
 
 def _inbox(queue: str) -> Inbox:

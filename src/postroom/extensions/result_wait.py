@@ -16,7 +16,7 @@ from postroom.queues.queue import STEPS_SUFFIX, Queue
 from postroom.runtime.attempt import running
 from postroom.runtime.runtime import broker, current
 from postroom.wire.codec import BadBody, name_of
-from postroom.wire.message import may_be_id
+from postroom.wire.message import id_for_job, may_be_id
 
 from .event_status import EventStatus, known_status
 from .flows.signals import has_flow
@@ -48,6 +48,7 @@ class ResultWait:
     def __init__(
         self, queue: Queue[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
     ) -> None:
+        event_id = id_for_job(queue.job, event_id)
         self._queue, self._function, self._id = queue.name, function, event_id
         kind = "flow" if has_flow(queue.name) else "job"
         name = f"{kind} {queue.job or queue.name!r}"
@@ -117,7 +118,7 @@ class ResultWait:
             return None
         status = known_status(self._queue, self._id)
         if status is not None and status.state == "dead":
-            raise JobFailed(f"{self._what} has failed: {status.error}", status.error)
+            raise JobFailed(f"{self._what} has no result: {status.error}", status.error)
         if status is None or status.state == "done":
             row = outcomes.outcome(self._queue, self._id)  # again, because it may have ended meanwhile
             if row is not None and row.state == FlowState.DONE:

@@ -13,7 +13,7 @@ from msgspec import structs
 from postroom.errors import DeclarationError
 from postroom.queues.assign import Assignment, AssignQueue, Options, assignment_of
 from postroom.queues.declaring import here, name_after
-from postroom.queues.queue import Queue, QueueOptions
+from postroom.queues.queue import Queue, QueueOptions, only_named
 from postroom.runtime.attempt import current_attempt
 from postroom.runtime.runtime import current
 from postroom.wire import headers as h
@@ -41,11 +41,24 @@ def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mappi
 
 def _queue(shared: object, job: str) -> Queue[Any]:
     if isinstance(shared, str):
-        known: Queue[Any] | None = current().registry.queues.get(shared)
-        return known or Queue(shared)
+        return _named(shared)
     if not isinstance(shared, Queue):
         raise DeclarationError(f"job {job!r}: queue is {shared!r:.80}; give a Queue, or the name of one")
     return shared
+
+
+def _named(name: str) -> Queue[Any]:
+    """Returns the queue of this name, and declares it if it is new. A ``Queue`` of another module is refused, because
+    a process that imports only the job would publish without its options."""
+    registry, place = current().registry, here()
+    queue: Queue[Any] | None = registry.queues.get(name)
+    if queue is None:
+        queue = Queue(name)
+        queue.is_implied = True
+    has_own_worker = name in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
+    if not queue.is_implied and not has_own_worker and queue.place.file != place.file:
+        raise only_named(name, queue.place, place)
+    return queue
 
 
 def _check_options(queue: Queue[Any], job: str, options: Mapping[str, Any]) -> None:

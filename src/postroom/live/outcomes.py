@@ -33,7 +33,7 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
     such news is lost, and the log says so."""
 
     def report(events: Iterable[tuple[str, Headers]], state: str, reason: str = "") -> None:
-        published = [(event_id, str(headers[PUBLISHER])) for event_id, headers in events if PUBLISHER in headers]
+        published = [(_as_sent(each), str(headers[PUBLISHER])) for each, headers in events if PUBLISHER in headers]
         if not published:
             return
         if asyncio._get_running_loop() is not None:  # an async worker's, which must not wait for us
@@ -57,6 +57,12 @@ def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = N
     around_consume(around)
     # The reason of a burial may be what an exception says, which is not for users.
     on_buried(lambda letter: report([(letter.id, letter.headers)], "failed"))
+
+
+def _as_sent(event_id: str) -> str:
+    """Returns the id that the browser has sent, without the job that a shared queue appends to it."""
+    user, colon, own = event_id.rpartition(":")
+    return user + colon + own.partition("@")[0]
 
 
 def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:

@@ -137,6 +137,17 @@ def after_failure(message: Message, failed: FailedAttempt, limits: Limits, momen
     return _again(message, fresh, delay, limits, moment)
 
 
+def why_newer(headers: Headers, known: int | None) -> str:
+    """Returns why only newer code can read an event, or an empty string. ``known`` is the version of its payload that
+    this code has, or None if it lacks the event's job."""
+    if known is None:
+        return f"this worker does not know the job {h.name_of(headers)!r}"
+    # Even if the payload can be decoded, it may have a new field or another meaning.
+    if (version := h.number(headers, h.VERSION, 1)) > known:
+        return f"its payload has version {version}, and this worker knows version {known}"
+    return ""
+
+
 def _until_newer_code(message: Message, error: str, limits: Limits, moment: Moment) -> Verdict:
     """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
     since = h.moment(message.headers, h.NEWER_SINCE) or moment.now

@@ -9,7 +9,7 @@ from postroom.queues.queue import QueueLike
 from postroom.runtime.extension import CancelRequest, Extension
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers
-from postroom.wire.message import may_be_id
+from postroom.wire.message import id_for_job, may_be_id
 
 from .at_call import joins_at_call
 from .publish import asend, headers_of, in_thread, message_of, refuse_async
@@ -35,7 +35,7 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     declared = registry.queue(queue)
     if not may_be_id(declared.name, event_id):
         return False
-    request = CancelRequest(declared.name, event_id, running, connection, declared.job)
+    request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)
     assignment = registry.assignment(declared.name)
     names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
     cancel: Callable[[], bool | None] = partial(_cancel, request)

@@ -18,7 +18,7 @@ from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current
 from postroom.threads import serving, start
 from postroom.wire import headers as h
-from postroom.wire.message import Header, Headers, Message, check_headers, check_id, new_id, new_ids
+from postroom.wire.message import Header, Headers, Message, check_headers, check_id, id_for_job, new_id, new_ids
 
 from .at_call import joins_at_call
 
@@ -58,7 +58,7 @@ def queue_json_publish(
     - ``hard_timeout``: the run time after which the worker's process is killed, within a second and whatever else
       runs there. If ``timeout`` is not given, it is the same.
     - ``event_id``: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event
-      again after PublishUnknown.
+      again after PublishUnknown. If jobs share the queue, ``@`` and the job's name are appended.
     - ``name``: the kind of event, if the queue has several. Log lines, dead letters, the dashboard and metrics show
       it. Use a few fixed names of up to 200 characters, without ids or personal data.
     - ``headers``: metadata that travels with the event.
@@ -181,6 +181,8 @@ def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: H
         event_id = new_id()
     else:
         check_id(queue.name, event_id)
+    if job := _job_of(queue, headers):
+        check_id(queue.name, event_id := id_for_job(job, event_id))
     return Message(event_id, body, with_key(queue, body, _with_parent(queue, event_id, headers)), time.time())
 
 
@@ -189,10 +191,18 @@ def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) ->
         raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
     bodies = [body_of(queue, payload) for payload in payloads]
     now, common = time.time(), _with_parent(queue, None, common)
+    ids = new_ids(len(bodies))
+    if job := _job_of(queue, common):
+        ids = [id_for_job(job, each) for each in ids]
     return [
         Message(event_id, body, with_key(queue, body, common.copy()), now)
-        for event_id, body in zip(new_ids(len(bodies)), bodies, strict=True)
+        for event_id, body in zip(ids, bodies, strict=True)
     ]
+
+
+def _job_of(queue: Queue[Any], headers: Headers) -> str:
+    """Returns the job of a new event if jobs share the queue, or else an empty string."""
+    return queue.job or (h.name_of(headers) if queue.is_shared else "")
 
 
 def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> Headers:

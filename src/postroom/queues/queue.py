@@ -25,7 +25,7 @@ from postroom.runtime.runtime import current
 from postroom.wire.codec import Codec
 from postroom.wire.message import MAX_BODY_BYTES
 
-from .declaring import declares, expect, here, refuse
+from .declaring import SourceLine, declares, expect, here, refuse
 from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
@@ -142,6 +142,8 @@ class Queue(Generic[P]):
         self.keep_details = False
         self.is_shared = False
         """Whether jobs share the queue, so that each event must name its job."""
+        self.is_implied = False
+        """Whether ``@job(queue=…)`` has declared the queue, because it was given only a name."""
         self.job = ""
         self.shared: Queue[Any] | None = None
         """In the result of ``for_job``: the job's name, and the queue that was declared."""
@@ -166,6 +168,8 @@ class Queue(Generic[P]):
             declared = current().registry.queues
             known = declared.get(name)
             if known is not None and known.place.conflicts_with(self.place):
+                if known.is_implied:
+                    raise only_named(name, self.place, known.place)
                 raise DeclarationError(
                     f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
                     "import the one Queue, or give the other queue or job another name"
@@ -260,6 +264,16 @@ class HasQueue(Protocol):
 
 QueueLike = Queue[Any] | HasQueue | str
 """What names a queue in a call."""
+
+
+def only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationError:
+    """Returns the error for a job that gives the name of a ``Queue`` which may not be declared when the job is."""
+    variable = re.sub(r"^(?=\d)|\W", "_", name)
+    return DeclarationError(
+        f"queue {name!r} is declared as a Queue at {queue}, but the job at {job} gives only its name, and would lack "
+        f"its options, such as its rate, unless that line has run first: write {variable} = Queue({name!r}, …), "
+        f"import that or put it above the job, and write @job(queue={variable})"
+    )
 
 
 def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:

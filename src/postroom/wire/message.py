@@ -68,8 +68,17 @@ def new_ids(count: int) -> list[str]:
     return ids
 
 
+def id_for_job(job: str, event_id: str) -> str:
+    """Returns an id as a shared queue has it for this job: ``order-7@charge``. So its jobs never have an id in
+    common. An id that has this form already stays as it is, and so does any id if ``job`` is empty."""
+    if not job or not isinstance(event_id, str) or event_id.endswith(f"@{job}"):
+        return event_id  # ``check_id`` and ``may_be_id`` refuse other types
+    return f"{event_id}@{job}"
+
+
 def created(event_id: str) -> float | None:
-    """Returns the time in a ULID, in seconds since the epoch, or None for any other id."""
+    """Returns the time in a ULID, which a job's name may follow, in seconds since the epoch. None for other ids."""
+    event_id = event_id.partition("@")[0]
     if len(event_id) != 26 or not set(event_id) <= set(_CROCKFORD):
         return None
     milliseconds = 0

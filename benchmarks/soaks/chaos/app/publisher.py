@@ -112,7 +112,9 @@ def step(workload: Workload) -> None:
     if workload.awaited and (HAS_ASYNC_SESSIONS or chance.random() >= workload.transactions):
         events = runner.run(publish_concurrently(workload, count))
     else:
-        events = send_some(partial(publish, workload), count, 1 if workload.awaited else workload.transactions)
+        events = send_some(
+            partial(publish, workload), count, 1 if workload.awaited else workload.transactions, ids_for(workload)
+        )
     if events and chance.random() < workload.cancelled:
         time.sleep(chance.choice((0, 0.05)))
         cancel(workload.queue, events[-1])
@@ -154,13 +156,20 @@ def step_of_flows(load: FlowLoad) -> None:
                 planned.append((now + chance.uniform(0, 1.5), partial(send_some, send, 1, load.transactions)))
 
 
-def send_some(send: Send, count: int, transactions: float) -> list[str]:
+def ids_for(workload: Workload) -> Iterator[str]:
+    """Returns new ids. On a shared queue each ends in one of its jobs, so that it is recorded as it is stored."""
+    if not workload.is_shared:
+        return ids
+    return (f"{next(ids)}@{workload.queue}-{chance.randrange(len(JOBS[workload.queue]))}" for _ in itertools.count())
+
+
+def send_some(send: Send, count: int, transactions: float, ids: Iterator[str] = ids) -> list[str]:
     """Returns the ids that were committed. ``transactions`` is the probability that they are sent in one."""
     if chance.random() < transactions:
-        return publish_in_transaction(send, count)
+        return publish_in_transaction(send, count, ids)
     if transactions and PLAN.framework != "django" and chance.random() < 0.3:
-        return [publish_beside_a_read(send) for _ in range(count)]
-    return [publish_at_once(send) for _ in range(count)]
+        return [publish_beside_a_read(send, ids) for _ in range(count)]
+    return [publish_at_once(send, ids) for _ in range(count)]
 
 
 def publish_in_bulk(workload: Workload) -> None:
@@ -181,20 +190,20 @@ def record_bulk(queue: str, messages: Sequence[Any]) -> Iterator[None]:
     answer(events, "committed")
 
 
-def publish_at_once(send: Send) -> str:
+def publish_at_once(send: Send, ids: Iterator[str]) -> str:
     with answering([event := next(ids)]):
         send(event)
     return event
 
 
-def publish_beside_a_read(send: Send) -> str:
+def publish_beside_a_read(send: Send, ids: Iterator[str]) -> str:
     """The session holds the event, and must publish it although it never commits."""
     with answering([event := next(ids)], transaction=True), database.reading():
         send(event)
     return event
 
 
-def publish_in_transaction(send: Send, count: int) -> list[str]:
+def publish_in_transaction(send: Send, count: int, ids: Iterator[str]) -> list[str]:
     """Returns the events that were committed. Some transactions are rolled back, and some savepoints."""
     events: list[str] = []
     with answering(events, transaction=True), database.atomic():
@@ -222,6 +231,7 @@ async def publish_concurrently(workload: Workload, count: int) -> list[str]:
 
 async def publish_some_async(workload: Workload, count: int) -> list[str]:
     """The async version of ``send_some``."""
+    ids = ids_for(workload)
     events: list[str] = []
     if not (HAS_ASYNC_SESSIONS and chance.random() < workload.transactions):
         for _ in range(count):
@@ -290,7 +300,7 @@ async def publish_async(workload: Workload, event: str, transaction: bool) -> No
 
 def draw_call(workload: Workload, job: Job, event: str) -> tuple[Any, dict[str, Any]]:
     """Returns one of the queue's jobs and the arguments of its call."""
-    number = chance.randrange(len(JOBS[workload.queue]))
+    number = int(event.rpartition("-")[2]) if workload.is_shared else 0
     its = JOBS[workload.queue][number]
     if workload.keep_results:
         results.append((its, event))

@@ -14,6 +14,7 @@ from postroom.errors import PostroomError
 from postroom.extensions.event_status import EventStatus
 from postroom.queues import registry
 from postroom.queues.queue import Queue
+from postroom.wire.message import id_for_job
 
 register = template.Library()
 
@@ -44,10 +45,12 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     request = _request(context, "event_progress")
     if not event_id:
         return SafeString("")
+    declared = registry.queue(queue)
+    event_id = id_for_job(declared.job, event_id)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',
-        address(registry.queue(queue).name, event_id, user_of(request)),
-        shown(registry.queue(queue).name, event_id, EventStatus("ready")),
+        address(declared.name, event_id, user_of(request)),
+        shown(declared.name, event_id, EventStatus("ready")),
         static("postroom/progress.js"),
     )
 
