@@ -21,6 +21,7 @@ from postroom import (
     assign_queue,
     configure,
     current_event,
+    job,
     queue_json_publish,
     queue_json_publish_many,
 )
@@ -279,6 +280,13 @@ def told(monkeypatch: pytest.MonkeyPatch, postroom: Room) -> Callable[[], list[t
         return [(each.id, each.state, each.reason) for each in postroom.outcomes()]
 
     return told
+
+
+def test_publishers_hear_their_own_id_from_a_shared_queue(postroom: Room, told: Any) -> None:
+    job("star", queue="github")(lambda: None)
+    queue_json_publish("star", {}, event_id="7:first", headers={PUBLISHER: "7"})
+    postroom.drain()
+    assert told() == [("7:first", "done", "")]
 
 
 def test_publishers_hear_what_became_of_their_events(notes: Queue[Note], postroom: Room, told: Any) -> None:

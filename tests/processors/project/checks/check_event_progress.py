@@ -20,7 +20,7 @@ from django.test import AsyncClient, Client
 from playwright.sync_api import sync_playwright
 
 import postroom.django
-from postroom import Bury, EventStatus, Progress, Queue, assign_queue, queue_json_publish
+from postroom import Bury, EventStatus, Progress, Queue, assign_queue, job, queue_json_publish
 from postroom.django.event_progress import shown
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.wire.message import new_id
@@ -40,6 +40,10 @@ def export(customer: int) -> str:
     return "export.csv"
 
 
+@job(queue="yearly", keep_results=60)
+def yearly_report() -> None: ...
+
+
 def page(request: HttpRequest) -> HttpResponse:
     context = {"queue": request.GET.get("queue", "exports"), "event": request.GET.get("event", "")}
     return HttpResponse(Template(PAGE).render(RequestContext(request, context)))
@@ -50,9 +54,9 @@ def _site(settings: Any, postroom: Any) -> None:
     settings.ROOT_URLCONF = (*import_module(settings.ROOT_URLCONF).urlpatterns, urls.path("page/", page))
 
 
-def address(client: Client, event: str) -> str:
+def address(client: Client, event: str, queue: str = "exports") -> str:
     """Where the page asks."""
-    found = re.search(r'data-url="([^"]+)"', client.get("/page/", {"event": event}).content.decode())
+    found = re.search(r'data-url="([^"]+)"', client.get("/page/", {"event": event, "queue": queue}).content.decode())
     assert found is not None
     return found[1]
 
@@ -70,6 +74,12 @@ def test_it_is_told_to_the_user_of_the_page_alone(db: None, postroom: Any) -> No
     assert ada.get(its).json()["state"] == "done"
     told = ada.get(address(ada, dead)).json()
     assert (told["state"], "Failed" in told["html"], "secret" in told["html"]) == ("dead", True, False)
+
+
+def test_a_job_on_a_shared_queue_is_found_by_its_own_key(db: None, postroom: Any) -> None:
+    yearly_report.with_options(event_id="2030").enqueue()
+    postroom.drain()
+    assert Client().get(address(Client(), "2030", "yearly_report")).json()["state"] == "done"
 
 
 def test_an_event_that_is_not_published_yet_waits(db: None) -> None:
