@@ -97,6 +97,11 @@ class ResultTimeout(PostroomError, TimeoutError):
     """The result of a job or a flow did not come in time. Its event is not cancelled, and may still run."""
 
 
+def job_is_on(name: str, queues: Sequence[str]) -> str:
+    """Returns the end of the error for an unknown queue, if these shared queues have a job of that name."""
+    return f"; the job {name!r} is on the queue {' and on '.join(map(repr, queues))}" if queues else ""
+
+
 def did_you_mean(word: str, known: Sequence[str]) -> str:
     """Returns the end of an error message, which suggests the words of ``known`` that are closest to ``word``."""
     from difflib import get_close_matches  # for mistakes only

@@ -133,19 +133,26 @@ def our_option(name: str) -> str | None:
     return found[1] if found else None
 
 
+def caveat(name: str) -> str:
+    """Returns a clause to follow our option if it needs another number than this guess, or an empty string."""
+    return ", which counts the first attempt too" if name in ("retry", "retries", "max_retries") else ""
+
+
 def option_hint(name: str, known: Collection[str]) -> str:
     """Returns the end of the error for an option that is not among those ``known`` in its place."""
     ours, spelling = our_option(name), spelling_of_option(name)
     if ours == "queue":
         return f": write {spelling}. Jobs that share a Queue(…, rate=…) share its rate"
     if ours in known:
-        return f"; did you mean {ours!r}?"
-    return f": write {spelling}" if spelling else did_you_mean(name, list(known))
+        return f"; did you mean {ours!r}{caveat(name)}?"
+    return f": write {spelling}{caveat(name)}" if spelling else did_you_mean(name, list(known))
 
 
 def argument_hint(names: Iterable[str]) -> str:
     """Returns the end of the error for keyword arguments of ``enqueue`` that the function does not have."""
-    return "".join(f"; for {name}=, write {ours}" for name in names if (ours := spelling_of_option(name)))
+    return "".join(
+        f"; for {name}=, write {ours}{caveat(name)}" for name in names if (ours := spelling_of_option(name))
+    )
 
 
 def command_hint(word: str, known: Collection[str]) -> str:

@@ -307,10 +307,10 @@ def test_the_spellings_of_other_libraries_lead_to_ours():
         welcome.delay(7)
     with pytest.raises(PostroomError, match="did you mean 'delay'"):
         welcome.with_options(countdown=5)
-    with pytest.raises(DeclarationError, match="did you mean 'max_attempts'"):
+    with pytest.raises(DeclarationError, match="did you mean 'max_attempts', which counts the first attempt too"):
         job(retries=3)(lambda: None)
     with pytest.raises(
-        DeclarationError, match=r"'max_attempts'\? It has no option 'retry_delay'; did you mean 'backoff'"
+        DeclarationError, match=r"'max_attempts'[^?]*\? It has no option 'retry_delay'; did you mean 'backoff'"
     ):
         job(retries=3, retry_delay=1)(lambda: None)
     with pytest.raises(DeclarationError, match="keep_results is True; give seconds"):

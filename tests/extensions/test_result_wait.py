@@ -100,6 +100,36 @@ def test_an_id_that_is_used_again_has_the_new_result(postroom):
     assert [echo.result(echo.with_options(event_id="same").enqueue(n)) for n in (1, 2)] == [1, 2]
 
 
+@pytest.mark.parametrize("queue", [None, "shared"])
+@pytest.mark.parametrize("end", ["cancelled", "dropped", "expired"])
+def test_an_id_that_is_used_again_and_discarded_loses_the_earlier_result(postroom, queue, end):
+    @job(keep_results=60, queue=queue)
+    def echo(n: int) -> int:
+        if n == 2:
+            raise Drop("nobody needs it")
+        return n
+
+    assert echo.result(echo.with_options(event_id="same").enqueue(1)) == 1
+    echo.with_options(event_id="same", **({"delay": 60, "expires": 1} if end == "expired" else {})).enqueue(2)
+    if end == "cancelled":
+        assert echo.cancel("same") is True
+    with pytest.raises(JobFailed, match=end):
+        echo.result("same")
+
+
+@pytest.mark.parametrize("queue", [None, "shared"])
+def test_a_discarded_duplicate_of_an_event_that_runs_once_keeps_the_result(postroom, tmp_path, queue):
+    bind(engine := create_engine(f"sqlite:///{tmp_path}/application.db"))
+    make = returning(int, 1, once=True, queue=queue)
+    assert make.result(make.with_options(event_id="same").enqueue()) == 1
+    make.with_options(event_id="same").enqueue()
+    assert make.cancel("same", running=True) is True
+    assert make.result("same") == 1
+    make.with_options(event_id="same", delay=60, expires=1).enqueue()
+    assert make.result("same") == 1
+    engine.dispose()
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(("error", "reason", "state"), [
     (ValueError("no luck"), "all 2 attempts failed, the last with ValueError: no luck", "dead"),
@@ -256,6 +286,48 @@ def test_results_come_from_a_consumer(anywhere, monkeypatch):
     for event_id, reason in ((failed, "ValueError: no luck"), (dropped, "nobody needs it"), (cancelled, "cancelled")):
         with pytest.raises(JobFailed, match=reason):
             app.add.result(event_id, PATIENCE)
+
+
+def test_an_id_that_is_used_again_on_each_broker(anywhere, monkeypatch):
+    app = application(anywhere, monkeypatch)
+    consumer = anywhere.consumer("--all", app=APP)
+    assert app.add.result(app.add.with_options(event_id="same").enqueue(2, 2), PATIENCE) == app.Sum(4)
+    consumer.terminate()
+    consumer.wait(PATIENCE)
+    app.add.with_options(event_id="same").enqueue(5, 5)
+    if anywhere.url.startswith("amqp"):  # it cannot look up a waiting event
+        assert app.add.result("same", 0) == app.Sum(4)
+        return
+    with pytest.raises(ResultTimeout, match="it waits for a worker"):
+        app.add.result("same", 0)
+    assert app.add.cancel("same") is True
+    with pytest.raises(JobFailed, match="it was cancelled"):
+        app.add.result("same", 0)
+
+
+def test_the_command_event_shows_a_cancelled_job(stage, monkeypatch):
+    app = application(stage, monkeypatch)
+
+    def event(*arguments):
+        before = len(stage.log())
+        stage.fork("-m", "postroom", "event", *arguments, "--app", APP).wait(PATIENCE)
+        return stage.log()[before:]
+
+    for event_id in ("sum-1", "sum-2", "sum-3"):
+        app.add.with_options(event_id=event_id, delay=3600).enqueue(1, 2)
+    assert app.add.cancel("sum-1") is True
+    assert "it was cancelled" in event("sum-1")
+    assert "it was cancelled" in event("add", "sum-1")
+    assert "among them: give more of the id" in event("add", "sum-")
+
+    running = app.add.enqueue(1, 2, "wait")
+    stage.consumer("--all", app=APP)
+    stage.until(lambda: app.add.status(running).state == "running")
+    assert app.add.cancel(running, running=True) is True
+    stage.until(lambda: "attempt 1: " in event(running))
+    page = event(running)
+    assert "cancelled" in page
+    assert "postroom flows" not in page
 
 
 def test_async_callers_share_one_thread_and_can_be_cancelled(stage, monkeypatch):

@@ -145,8 +145,10 @@ def test_a_job_does_not_answer_for_the_id_of_another(postroom, enqueue):
     event_id = enqueue(charge)
     assert (receipt.status(event_id).state, receipt.cancel(event_id)) == ("unknown", False)
     assert charge.result(event_id) == "charge"
-    with pytest.raises(ResultTimeout, match="the id may be wrong"):
+    with pytest.raises(ResultTimeout, match=f"for {event_id} after .* the id may be wrong, .* ends in 'charge'"):
         receipt.result(event_id)
+    receipt.with_options(event_id=event_id).enqueue()
+    assert receipt.result(event_id) == "receipt"
 
 
 def test_a_publish_must_name_the_job(postroom):
@@ -232,6 +234,12 @@ def test_commands_find_the_id_that_enqueue_returns(stage):
     stage.consumer("--all", app=APP)
     stage.until(lambda: "consumed" in command(stage, "search", event_id))
     assert "consumed" in command(stage, "event", event_id)
+
+
+@pytest.mark.parametrize("arguments", [("event", "known", "any"), ("process_queue", "--queue", "known")])
+def test_a_command_that_is_given_a_job_names_its_queue(stage, arguments):
+    assert stage.fork("-m", "postroom", *arguments, "--app", APP).wait(PATIENCE) != 0
+    assert "the job 'known' is on the queue 'github'" in stage.log()
 
 
 def test_each_job_has_its_own_time_limit_and_name(stage):

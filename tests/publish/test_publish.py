@@ -121,6 +121,12 @@ def test_delays(invites: Queue[Invite], sent: Sent, delay: Any) -> None:
     assert not sent
 
 
+def test_a_time_that_is_too_far_away_is_named(invites: Queue[Invite], sent: Sent) -> None:
+    with pytest.raises(PostroomError, match=r"at=2999-01-01 00:00:00\+00:00 for queue .* more than a year away"):
+        queue_json_publish(invites, Invite("a"), at=datetime(2999, 1, 1, tzinfo=UTC))
+    assert not sent
+
+
 @pytest.mark.parametrize(
     "headers",
     [

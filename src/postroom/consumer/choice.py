@@ -3,7 +3,7 @@
 import logging
 from typing import Final, Literal
 
-from postroom.errors import DeclarationError, UnknownQueue, did_you_mean
+from postroom.errors import DeclarationError, UnknownQueue, did_you_mean, job_is_on
 from postroom.executor.protocol import Declared, QueueDeclaration
 from postroom.queues.discovery import NAME_THE_FACTORY
 
@@ -38,7 +38,9 @@ def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
         if name not in known:
             if name in declared.without_worker:
                 raise UnknownQueue(f"no worker here for {name}: workers are found {WHERE}")
-            raise UnknownQueue(f"no worker is assigned to a queue {name!r}{did_you_mean(name, list(known))}")
+            with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
+            hint = job_is_on(name, with_job) or did_you_mean(name, list(known))
+            raise UnknownQueue(f"no worker is assigned to a queue {name!r}{hint}")
     with_companions = [each for name in choice for each in (name, *known[name].companions) if each in known]
     return [known[name] for name in dict.fromkeys(with_companions)]
 

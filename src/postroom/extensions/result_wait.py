@@ -12,11 +12,12 @@ from typing import Any, Final
 from postroom.annotations import type_hint
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 from postroom.publish.uncommitted import uncommitted
+from postroom.queues import registry
 from postroom.queues.queue import STEPS_SUFFIX, Queue
 from postroom.runtime.attempt import running
 from postroom.runtime.runtime import broker, current
 from postroom.wire.codec import BadBody, name_of
-from postroom.wire.message import id_for_job, may_be_id
+from postroom.wire.message import id_for_job, job_in_id, may_be_id
 
 from .event_status import EventStatus, known_status
 from .flows.signals import has_flow
@@ -48,6 +49,7 @@ class ResultWait:
     def __init__(
         self, queue: Queue[Any], function: Callable[..., Any], event_id: str, timeout: float | timedelta
     ) -> None:
+        self._job, self._given_id = queue.job, event_id
         event_id = id_for_job(queue.job, event_id)
         self._queue, self._function, self._id = queue.name, function, event_id
         kind = "flow" if has_flow(queue.name) else "job"
@@ -126,8 +128,26 @@ class ResultWait:
             if row is not None and (reason := why_discarded(row)):
                 raise JobFailed(f"{self._what} has no result: {reason}", reason)
         if is_last:
-            raise ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(status)}")
+            raise self._timed_out(status)
         return None
+
+    def _timed_out(self, status: EventStatus | None) -> ResultTimeout:
+        """An id that ends in another job cannot be refused any earlier. The caller may have chosen it as the
+        ``event_id`` of an event of this job, which may not have reached the queue yet."""
+        other, assignment = job_in_id(self._given_id), registry.assignment(self._queue)
+        if (
+            status is None
+            and self._job
+            and other != self._job
+            and assignment is not None
+            and other in assignment.jobs
+        ):
+            return ResultTimeout(
+                f"job {self._job!r} has no result for {self._given_id} {self._when()}: the id may be wrong, because "
+                f"it ends in {other!r}, another job of the queue {self._queue!r}. If that job has returned the id, "
+                "ask it for the result"
+            )
+        return ResultTimeout(f"{self._what} has no result {self._when()}: {_whereabouts(status)}")
 
     def _when(self) -> str:
         return f"after {self._timeout:g} s" if current().test_relay is None else "after the test's workers have run"

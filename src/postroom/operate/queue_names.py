@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from postroom.brokers.base import DEAD_SUFFIX, Broker
 from postroom.brokers.stream import is_stream
-from postroom.errors import BrokerError, UnknownQueue, did_you_mean
+from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 from postroom.queues import registry
 
 from .formatting import counted
@@ -29,7 +29,8 @@ def check(broker: Broker, queue: str) -> None:
     with suppress(BrokerError):
         if queue in broker.without_queue():  # events wait for it, although it was deleted and is not declared
             return
-    raise UnknownQueue(f"there is no queue {queue!r}{did_you_mean(queue, names)}")
+    with_job = [name for name, assignment in registry.assignments().items() if queue in assignment.jobs]
+    raise UnknownQueue(f"there is no queue {queue!r}{job_is_on(queue, with_job) or did_you_mean(queue, names)}")
 
 
 OVERDUE_NEXT = "postroom process_queue runs them; postroom cancel deletes one"

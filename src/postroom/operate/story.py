@@ -10,8 +10,9 @@ from msgspec import Struct
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.brokers.stream import is_stream
 from postroom.errors import PostroomError
+from postroom.extensions.results.discarded import is_noted, why_discarded
 from postroom.extensions.results.outcomes import why_not_kept
-from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.results import Row, results_beside
 from postroom.extensions.results.states import ResultState
 from postroom.history.attempt import Attempt
 from postroom.history.store import store_of
@@ -73,7 +74,10 @@ def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
             else:
                 its.result = row.body
             hits += [] if hits or its.attempts else [Hit(queue, event, "finished", row.at, detail="consumed")]
-        its.is_flow = bool(row and not why_not_kept(row) and (row.source or row.state not in list(ResultState)))
+        if row and is_noted(row):
+            hits = hits or _discarded(its, row)
+        elif row and not why_not_kept(row):
+            its.is_flow = bool(row.source or row.state not in list(ResultState))
     except PostroomError as error:
         its.gaps.append(f"Its result could not be read: {error}")
     for attempt in its.attempts:
@@ -95,6 +99,16 @@ def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
     return its
 
 
+def _discarded(its: Story, row: Row) -> list[Hit]:
+    """Returns the end of an event that its row says was discarded, unless its latest attempt says that or more."""
+    hit = Hit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
+    for last in its.attempts[-1:]:
+        if last.started > row.at or last.outcome == "dropped":
+            return []
+        hit.name, hit.attempt = last.name, last.attempt
+    return [hit]
+
+
 def without_queue(broker: Broker, event: str) -> Story:
     """Returns the story of an event that ``locate`` has not found, which has only gaps."""
     try:
@@ -112,16 +126,18 @@ def locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[
     found = sorted(whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)})
     if len(found) > 1:
         those = " and ".join(f"{event!r} of {queue}" for queue, event in found[:2])
-        raise PostroomError(f"several events match, {those} among them: give the queue and more of the id")
+        missing = "more of the id" if len({its for its, _ in found}) == 1 else "the queue and more of the id"
+        raise PostroomError(f"several events match, {those} among them: give {missing}")
     return found[0] if found else None
 
 
 def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:
-    """Yields the queue and id of each kept result of this event. A result may outlast the attempts in the history."""
+    """Yields the queue and id of each kept result of this event, or of the reason why it was discarded. Both may
+    outlast the attempts in the history, and an event that was cancelled may have none."""
     with suppress(PostroomError):
         for queue in queues:
             stored = results_beside(broker, queue) if may_be_id(queue, event) else None
-            if stored and (row := stored.one(event)) and row.state == ResultState.DONE:
+            if stored and (row := stored.one(event)) and (row.state == ResultState.DONE or is_noted(row)):
                 yield queue, event
 
 

@@ -325,7 +325,9 @@ def seconds_of(queue: Queue[Any], delay: float | timedelta, at: datetime | None 
                 " timezone.now(), plus what is to pass"
             )
         delay = max(0.0, at.timestamp() - time.time())
-    seconds = _seconds("delay" if at is None else "at", delay, queue)
+        if delay > MAX_DELAY:
+            raise PostroomError(f"at={at} for queue {queue.name!r} is more than a year away: give an earlier time")
+    seconds = _seconds("delay", delay, queue)
     if seconds and queue.order is not None:
         raise PostroomError(
             f"queue {queue.name!r} has order_by, and a delayed event has no place in an order: "

@@ -92,7 +92,7 @@ def declares(what: str) -> Callable[[F], F]:
 
 def _hint(what: str, option: str, value: object) -> str | None:
     """Returns the end of the error for an option that ``what`` lacks, or None if nothing is known about it."""
-    from postroom.guesses import option_hint, our_option, spelling_of_option  # for mistakes only
+    from postroom.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
 
     ours, own = our_option(option) or option, _options[what]
     if ours == "name" and "queue" in own:
@@ -101,7 +101,8 @@ def _hint(what: str, option: str, value: object) -> str | None:
     if other is None or ours in own or (ours == "queue" and option != ours):
         return option_hint(option, own) if spelling_of_option(option) else None
     given = f"{ours}={value!r:.80}" if ours == option else f"{ours}=…"
-    return f": that belongs to {other}(…, {given})" + (f", or to @job(queue=…, {given})" if what == "Queue" else "")
+    or_job = f", or to @job(queue=…, {given})" if what == "Queue" else ""
+    return f": that belongs to {other}(…, {given}){or_job}{caveat(option)}"
 
 
 def name_after(worker: Any, function: Callable[..., Any]) -> None:

@@ -76,6 +76,11 @@ def id_for_job(job: str, event_id: str) -> str:
     return f"{event_id}@{job}"
 
 
+def job_in_id(event_id: str) -> str:
+    """Returns what follows the last ``@`` of an id, which on a shared queue is its job, or an empty string."""
+    return event_id.rpartition("@")[2] if "@" in event_id else ""
+
+
 def created(event_id: str) -> float | None:
     """Returns the time in a ULID, which a job's name may follow, in seconds since the epoch. None for other ids."""
     event_id = event_id.partition("@")[0]

@@ -7,8 +7,10 @@ from django.db import DatabaseError
 
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, warning
-from postroom.errors import DeclarationError, PostroomError
+from postroom.errors import DeclarationError, PostroomError, UnknownQueue
+from postroom.queues import registry
 from postroom.runtime.extension import Extension, PlannedSchedule
+from postroom.wire.message import id_for_job
 
 from .models import Schedule
 
@@ -44,5 +46,10 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
         times, problem = schedule.every, problem or f"DeclarationError: {error}"
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None
-    event = "" if latest is None else schedule.event_id(latest)
-    return PlannedSchedule(schedule.queue, times, latest, following, schedule.name, problem, event)
+    try:
+        declared = registry.queue(schedule.queue)  # the schedule may name a job on a shared queue
+        queue, job = declared.name, declared.job
+    except UnknownQueue:
+        queue, job = schedule.queue, ""
+    event = "" if latest is None else id_for_job(job, schedule.event_id(latest))
+    return PlannedSchedule(queue, times, latest, following, schedule.name, problem, event)

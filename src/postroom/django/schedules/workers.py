@@ -52,14 +52,15 @@ def _is_blocked(schedule: Schedule, now: datetime, figures_of: Callable[[str], F
     schedule then stays due, and its ``missed`` decides what is published once the queue has moved on."""
     if not schedule.enabled or schedule.missed == Schedule.Missed.ALL or schedule.latest is None:
         return False
-    figures = figures_of(schedule.queue)
+    queue = registry.queue(schedule.queue)  # the schedule may name a job on a shared queue
+    figures = figures_of(queue.name)
     if figures is None or not figures.ready:
         return False
     stands_still = figures.paused or not figures.consumers
     if stands_still and schedule.missed == Schedule.Missed.LATEST:  # whichever events wait: it will catch up
         return True
     # In a queue with keys, the oldest event may only wait for its own key.
-    if figures.oldest is None or (registry.queue(schedule.queue).has_keys and not stands_still):
+    if figures.oldest is None or (queue.has_keys and not stands_still):
         return False
     latest: datetime = schedule.latest.astimezone(UTC)
     return figures.oldest > max(MISSED_AFTER, (now - latest).total_seconds())

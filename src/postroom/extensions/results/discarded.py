@@ -16,20 +16,25 @@ log = logging.getLogger("postroom")
 _SOURCE: Final = "discarded"
 
 
-def note_discarded(queue: str, event_id: str, reason: str, seconds: float) -> None:
-    """Stores the reason, unless the event has an outcome already. A failure is only logged, because the event is gone
-    in any case."""
+def note_discarded(queue: str, event_id: str, reason: str, seconds: float, replaces_until: float) -> None:
+    """Stores the reason. It replaces an outcome from before the time ``replaces_until``, which is that of an
+    earlier event with the same id. A failure is only logged, because the event is gone in any case."""
     try:
         if (stored := results_beside(broker(), queue)) is not None:
-            stored.add(event_id, "", 0, ResultState.BURIED, _SOURCE, msgspec.json.encode(reason), seconds)
+            stored.set_discarded(event_id, _SOURCE, msgspec.json.encode(reason), replaces_until, seconds)
     except PostroomError as error:
         log.warning("%s %s has ended without a result, which cannot be recorded: %s", queue, event_id, error)
+
+
+def is_noted(row: Row) -> bool:
+    """Returns whether ``note_discarded`` has written this row."""
+    return row.state == ResultState.BURIED and row.source == _SOURCE
 
 
 def why_discarded(row: Row) -> str:
     """Returns why the event or the flow of this row was discarded, or an empty string if it was not."""
     if row.state != ResultState.BURIED:
         return ""
-    if row.source == _SOURCE:
+    if is_noted(row):
         return msgspec.json.decode(row.body, type=str)
     return "it was cancelled or dropped" if row.body == b"null" else ""  # a flow stores no reason

@@ -17,7 +17,7 @@ from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import broker, current
 from postroom.wire import headers as h
-from postroom.wire.message import Message
+from postroom.wire.message import Message, job_in_id
 from postroom.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
 
 from .discarded import note_discarded
@@ -29,6 +29,10 @@ log = logging.getLogger("postroom")
 
 _NOT_KEPT: Final = "its result was not kept: "
 """The beginning of the ``source`` of an event that is done, but whose result was too large."""
+
+_NEVER: Final = 0.0
+_ALWAYS: Final = 1e18
+"""Times before and after every outcome, in seconds since the epoch."""
 
 _DISCARDED: Final = {
     FailureKind.DROP: "it was dropped: {}",
@@ -96,20 +100,31 @@ class KeptResults(Extension):
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         answer = proceed()
-        if answer and (seconds := retention(request.queue, request.job)):
-            note_discarded(request.queue, request.event_id, "it was cancelled", seconds)
+        queue, job = request.queue, request.job or job_in_id(request.event_id)
+        if answer and (seconds := retention(queue, job)):
+            until = _NEVER if _skips_duplicates(queue, job) else _ALWAYS
+            note_discarded(queue, request.event_id, "it was cancelled", seconds, until)
         return answer
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
-        if failed.kind in _DISCARDED and (seconds := retention(queue, h.name_of(message.headers))):
+        job = h.name_of(message.headers)
+        if failed.kind in _DISCARDED and (seconds := retention(queue, job)):
             reason = _DISCARDED[failed.kind].format(failed.error)
-            off_the_loop(partial(note_discarded, queue, message.id, reason, seconds))
+            # An outcome from after the publish may be this event's own, if it has been delivered twice.
+            until = _NEVER if _skips_duplicates(queue, job) or h.CANCELS in message.headers else message.published
+            off_the_loop(partial(note_discarded, queue, message.id, reason, seconds, until))
 
     def on_buried(self, queue: str, message: Message) -> None:
         reason = msgspec.json.encode(h.text(message.headers, h.REASON))
         died = h.moment(message.headers, h.DIED) or time.time()
         if seconds := retention(queue, h.name_of(message.headers)):
             retrying_results(queue).set_buried(message.id, reason, died, seconds)
+
+
+def _skips_duplicates(queue: str, job: str) -> bool:
+    """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
+    assignment = registry.assignments()[queue]
+    return assignment.jobs.get(job, assignment).options.once or queue + STEPS_SUFFIX in registry.assignments()
 
 
 def check_table(queue: str) -> None:

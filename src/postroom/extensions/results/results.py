@@ -268,6 +268,10 @@ class Results:
         """Stores why an event was buried at the time ``died``, unless it has been requeued and has a newer result."""
         self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, "", reason, kept, died)
 
+    def set_discarded(self, event: str, source: str, reason: bytes, replaces_until: float, kept: float) -> None:
+        """Stores why an event was discarded, unless its id has an outcome from after ``replaces_until``."""
+        self._write_own(_SET_IF_OLDER, event, ResultState.BURIED, source, reason, kept, replaces_until)
+
     def _write_own(
         self, statement: str, event: str, state: IntEnum, source: str, body: bytes, kept: float, *more: object
     ) -> None:

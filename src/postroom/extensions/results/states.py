@@ -62,7 +62,8 @@ class StepState(IntEnum):
 
 
 class ResultState(IntEnum):
-    """The outcome of an event whose worker has ``keep_results``. An event that runs again overwrites it::
+    """The outcome of an event whose worker has ``keep_results``. An event that runs again overwrites it, and so does
+    a later event with the same id::
 
     no row ─┬─► DONE
             └─► BURIED ─► DONE, after a requeue

@@ -14,7 +14,7 @@ from checks.check_dashboard import _site, root, staff, text
 from checks.check_flow_pages import parcel
 from django.test import Client
 
-from postroom import assign_queue, queue_json_publish
+from postroom import assign_queue, job, queue_json_publish
 from postroom.brokers.segments import GapRow
 from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.django.dashboard.watch import watch
@@ -204,6 +204,17 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     root.post("/queues/schedules/orders/", {"name": "stocktaking"})
     assert postroom.published("orders") == ["for ada"]
     assert not postroom.published("stocktaking")
+
+
+def test_a_stored_schedule_may_name_a_job_on_a_shared_queue(root: Client, postroom: Any, recorded: Any) -> None:
+    count = job("count", queue="warehouse")(lambda: None)
+    stored = Schedule.objects.create(name="hourly", queue="count", payload={}, every="1h")
+    due = datetime(2026, 1, 1, tzinfo=UTC)
+    Schedule.objects.update(latest=due)
+    recorded(Attempt("warehouse", f"{stored.event_id(due)}@count", time.time(), 2.0, "buried"))
+    assert ">buried<" in text(root, "/queues/schedules/")
+    root.post("/queues/schedules/warehouse/", {"name": "hourly"})
+    assert postroom.published(count) == [{}]
 
 
 def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(

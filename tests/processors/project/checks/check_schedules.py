@@ -13,7 +13,7 @@ from django.db.models import F
 from django.test import Client
 from django.utils.formats import date_format
 
-from postroom import Queue, Tick, assign_queue, current_event, queue_json_publish
+from postroom import Queue, Tick, assign_queue, current_event, job, queue_json_publish
 from postroom.django.checks import check_declarations
 from postroom.django.schedules.models import Schedule
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
@@ -102,6 +102,22 @@ def test_events_do_not_pile_up_in_a_paused_queue(postroom: Any, missed: str, wai
     postroom.drain()
     tick(postroom)
     assert len(made) == waiting + (missed == "latest")  # it catches up once
+
+
+def test_events_of_a_job_do_not_pile_up_in_a_paused_shared_queue(postroom: Any) -> None:
+    runtime.current().registry.import_workers()  # only the first import assigns them, so not in the copy
+    previous = runtime.swap(runtime.current().copy())
+    try:
+        job("count", queue="scheduled-shared")(lambda: None)
+        its = schedule(1, queue="count", payload={})
+        broker().declare("scheduled-shared")
+        broker().pause("scheduled-shared")
+        for _ in range(3):
+            Schedule.objects.update(next=its.next - timedelta(hours=1))
+            tick(postroom)
+        assert broker().figures("scheduled-shared").ready == 1
+    finally:
+        runtime.swap(previous)
 
 
 def test_a_pause_makes_up_for_nothing(postroom: Any) -> None:
