@@ -11,11 +11,11 @@ class BackgroundTasks:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
-        self.running: set[asyncio.Task[object]] = set()
+        self.running: dict[asyncio.Task[object], None] = {}  # a set in the order of their starts
 
     def start(self, work: Coroutine[Any, Any, object]) -> "asyncio.Task[object]":
         task = (self._loop or asyncio.get_running_loop()).create_task(work)
-        self.running.add(task)
+        self.running[task] = None
         task.add_done_callback(self._ended)
         return task
 
@@ -30,6 +30,6 @@ class BackgroundTasks:
             await asyncio.wait(self.running, timeout=timeout)
 
     def _ended(self, task: "asyncio.Task[object]") -> None:
-        self.running.discard(task)
+        del self.running[task]
         if not task.cancelled():
             task.result()

@@ -74,7 +74,7 @@ class Deliveries:
             queue.failures = Failures()  # the new code may have fixed them
             if declaration.throttle is not None and queue.throttling is not None:
                 queue.throttling.change(declaration.throttle)
-        for name in self.queues.keys() - {declaration.name for declaration in declarations}:
+        for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
             self.unsubscribe(self.queues[name])
 
     def _add_queue(self, declaration: QueueDeclaration) -> None:

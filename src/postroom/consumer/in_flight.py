@@ -78,7 +78,7 @@ class InFlight:
     Older ones are forgotten, and may run twice."""
 
     def __init__(self) -> None:
-        self._events: set[InFlightEvent] = set()
+        self._events: dict[InFlightEvent, None] = {}  # a set in the order of delivery
         self._taken_back: OrderedDict[Mark, InFlightEvent] = OrderedDict()
         self._acknowledged: deque[Mark] = deque(maxlen=MAX_REMEMBERED)  # the broker may not know it yet
         self._in_doubt: set[Mark] = set()  # acknowledged before a connection was lost; the broker may not know it
@@ -93,13 +93,13 @@ class InFlight:
             if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
                 del self._taken_back[_mark(delivery)]
                 known.delivery, known.held, known.stop_at = delivery, True, math.inf
-                self._events.add(known)
+                self._events[known] = None
                 return known
         if delivery.returns and self._in_doubt and (mark := _mark(delivery)) in self._in_doubt:
             self._in_doubt.discard(mark)
             return InFlightEvent(delivery, InFlightState.SETTLED, verdict=Ack())
         event = InFlightEvent(delivery)
-        self._events.add(event)
+        self._events[event] = None
         return event
 
     def find(self, queue: str, event_id: str) -> list[InFlightEvent]:
@@ -109,7 +109,8 @@ class InFlight:
 
     def left(self, events: Iterable[InFlightEvent]) -> None:
         """Forgets events that were settled or returned to the broker."""
-        self._events.difference_update(events)
+        for event in events:
+            self._events.pop(event, None)
 
     def acknowledged(self, deliveries: list[Delivery]) -> None:
         """Remembers that these deliveries were acknowledged, in case the acknowledgement is lost."""
@@ -124,7 +125,7 @@ class InFlight:
             event.held = False
             self.returned(event.delivery)
             if event.state is InFlightState.WAITING:
-                self._events.discard(event)
+                self._events.pop(event, None)
             else:
                 self.remember(event)
 
@@ -147,14 +148,14 @@ class InFlight:
             if event.void:
                 self.forget(event)
                 return
-            self._events.discard(event)
+            self._events.pop(event, None)
         self._taken_back[_mark(event.delivery)] = event
         if len(self._taken_back) > MAX_REMEMBERED:
             self._taken_back.popitem(last=False)
 
     def forget(self, event: InFlightEvent) -> None:
         """Deletes the event's record. If the broker redelivers the event, it counts as new."""
-        self._events.discard(event)
+        self._events.pop(event, None)
         if not event.held:
             self._taken_back.pop(_mark(event.delivery), None)
 

@@ -124,7 +124,7 @@ class ScheduledQueue:
         self._name = str(schedule)
         self._log = SharedLog(broker, stream_of(queue), Record)
         self._agreement = Agreement(self._name, True)
-        self._began = datetime.now(UTC)
+        self._began = _now()
         self._own = ""  # our latest claim
         self._failed = ""  # why the broker could not be used, as last logged
         self._rivals: set[str] = set()  # the schedules that other consumers have for this queue, as logged
@@ -165,7 +165,7 @@ class ScheduledQueue:
         for id, record in records:
             self._agreement.add(id, record)
         if self._agreement.covered is None or self._agreement.replaced:
-            await self._append(Record(Kind.BEGIN, self._name, datetime.now(UTC)))
+            await self._append(Record(Kind.BEGIN, self._name, _now()))
 
     async def _turn(self) -> None:
         """Sleeps until the schedule is next due. Then tries to publish the events that another consumer claimed but
@@ -173,9 +173,7 @@ class ScheduledQueue:
         agreement = self._agreement
         assert agreement.covered is not None
         standby = 0.0 if agreement.latest == self._own else STANDBY
-        wait = (
-            self._schedule.after(agreement.covered) - datetime.now(UTC)
-        ).total_seconds() + standby * random.uniform(1, 1.5)
+        wait = (self._schedule.after(agreement.covered) - _now()).total_seconds() + standby * random.uniform(1, 1.5)
         if agreement.open:
             wait = min(wait, TAKEOVER_AFTER / 2)
         await asyncio.sleep(min(max(0.0, wait), MAX_SLEEP))
@@ -184,7 +182,7 @@ class ScheduledQueue:
         for id, claim in list(agreement.open.items()):
             if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
                 await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
-        now = datetime.now(UTC) - timedelta(seconds=standby)
+        now = _now() - timedelta(seconds=standby)
         blocked = self._is_blocked(self._queue)
         self._tick_waits &= blocked
         if self._schedule.after(agreement.covered) > now:
@@ -246,10 +244,10 @@ class Schedules:
 
     def serve(self, queues: Sequence[QueueDeclaration]) -> None:
         """Starts the schedules of these queues, and cancels all others."""
-        wanted = {(queue.name, queue.schedule) for queue in queues if queue.schedule is not None}
-        for key in self._running.keys() - wanted:
+        wanted = [(queue.name, queue.schedule) for queue in queues if queue.schedule is not None]
+        for key in [each for each in self._running if each not in wanted]:
             self._running.pop(key)[1].cancel()
-        for name, schedule in wanted - self._running.keys():
+        for name, schedule in [each for each in wanted if each not in self._running]:
             scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked)
             self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
 
@@ -291,3 +289,8 @@ def due_of(queue: str, id: str) -> datetime | None:
     except ValueError:
         return None
     return due if due.tzinfo is not None and event_id(queue, due) == id else None
+
+
+def _now() -> datetime:
+    """Reads ``time.time``, like the rest of the consumer, so that one virtual clock can stand for all."""
+    return datetime.fromtimestamp(time.time(), UTC)

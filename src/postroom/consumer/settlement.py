@@ -388,7 +388,7 @@ class Settlement:
 
     def after_these(self, act: Callable[[], None]) -> None:
         """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
-        under_way = self.tasks.running - self._with_hooks
+        under_way = self.tasks.running.keys() - self._with_hooks
         if not under_way:
             act()
             return

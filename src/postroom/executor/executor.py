@@ -87,8 +87,13 @@ def main(sock_fd: int, scoreboard_fd: int) -> None:
     except (Exception, SystemExit) as error:  # noqa: BLE001 - an import may raise anything; the consumer logs it
         channel.send(StartFailed(exception_text.of_start(error)))
         return
+    work(channel, declared, start, log)
+
+
+def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.WorkerLog) -> None:
+    """Makes the copies that the consumer asks for, and then runs workers or hooks. Each copy continues here."""
     while isinstance(message := next(channel.inbox), Fork):
-        channel = _forked(channel, message, declared, start.foreground)
+        channel = _forked(channel, message, declared, start)
     channel.expects_fork = False
     current_loop.set(loop := WorkerLoop())
     with closing(loop), ExitStack() as stops:
@@ -139,14 +144,14 @@ class Channel:
         os.close(self.scoreboard_fd)
 
 
-def _forked(channel: Channel, request: Fork, declared: Declared, foreground: bool) -> Channel:
+def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -> Channel:
     """Forks this process. Returns a new channel in the copy, and the same one in the original. If the fork fails, the
     consumer finds the copy's socket closed."""
     if any(queue.kind.is_async for queue in declared.queues):
         from . import async_worker  # noqa: F401 - the copies share it
     handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
     try:
-        is_copy = len(channel.received) == 2 and fork.fork(request.template, foreground)
+        is_copy = len(channel.received) == 2 and fork.fork(request.template, start.foreground)
     except OSError as error:
         print(f"postroom: cannot fork an executor: {error}", file=sys.stderr)
         is_copy = False
