@@ -1,0 +1,157 @@
+"""The application's database: SQLite in memory, which one simulated thread uses at a time.
+
+It is the broker's database too, so an event that is published in a transaction appears with its commit.
+"""
+
+import asyncio
+import sqlite3
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeVar
+
+from postroom.errors import DeclarationError
+from postroom.extensions.inbox.inbox import SQLInbox
+from postroom.extensions.results.application_table import translated
+from postroom.outbox import tables
+from postroom.outbox.dialect import Dialect
+from postroom.publish.publish import publish_now, surrounded
+from postroom.wire.message import Message
+
+from .broker import SimulatedBroker
+from .kernel import Thread, Waiters, current
+
+T = TypeVar("T")
+
+
+class SimulatedDatabase:
+    """An ``ApplicationDatabase``. The transaction of a process that dies is rolled back."""
+
+    def __init__(self, broker: SimulatedBroker) -> None:
+        self._broker = broker
+        self._connection = sqlite3.connect(":memory:", isolation_level=None)
+        self._owner: Thread | None = None
+        self._waiters = Waiters()
+        self._at_commit: list[list[Callable[[], object]]] = []  # for the transaction and each of its savepoints
+        tables.create("sqlite", lambda statement: self._connection.execute(statement).fetchall())
+
+    def execute(self, statement: str, values: Sequence[Any] = (), changes: bool = False) -> Any:
+        """Returns the rows, or the number of rows that it ``changes``."""
+        thread = current()
+        thread.step("statement")
+        thread.wait(lambda: self._owner in (None, thread), self._waiters)
+        cursor = self._connection.execute(statement.replace("%s", "?"), values)
+        return cursor.rowcount if changes else cursor.fetchall()
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Runs the block in a transaction, or in a savepoint of the one that is open."""
+        thread = current()
+        self.execute("SAVEPOINT its")
+        self._owner = thread
+        self._at_commit.append([])
+        thread.process.on_exit.append(abandon := partial(self._abandon, thread))
+        try:
+            yield
+            thread.step("commit")
+        except BaseException:
+            self._connection.execute("ROLLBACK TO its")
+            self._at_commit[-1].clear()
+            raise
+        finally:
+            thread.process.on_exit.remove(abandon)
+            self._release()
+        thread.step("answer to commit")
+
+    def _release(self) -> None:
+        self._connection.execute("RELEASE its")
+        acts = self._at_commit.pop()
+        if self._at_commit:
+            self._at_commit[-1] += acts
+            return
+        self._owner = None
+        self._waiters.wake()
+        for act in acts:
+            act()
+
+    def _abandon(self, thread: Thread) -> None:
+        if self._owner is thread:
+            self._connection.execute("ROLLBACK")
+            self._owner, self._at_commit = None, []
+            self._waiters.wake()
+
+    # Joining a transaction
+
+    def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
+        if self.in_transaction():
+            put = partial(self._broker.put, queue, messages, delay)
+            surrounded(queue, messages, partial(self._at_commit[-1].append, put))
+        else:
+            publish_now(queue, messages, delay)
+
+    async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
+        await asyncio.to_thread(self.publish, queue, messages, delay, None)
+
+    def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
+        cancel = partial(self._broker.cancel, queue, event_id, running)
+        return self._at_commit[-1].append(cancel) if self.in_transaction() else cancel()
+
+    def in_transaction(self) -> bool:
+        return self._owner is current()
+
+    def open_transactions(self) -> int:
+        return len(self._at_commit) if self.in_transaction() else 0
+
+    def uncommitted(self, event_id: str) -> None:
+        return None
+
+    def for_thread(self, act: Callable[[], T]) -> Callable[[], T]:
+        return act
+
+    def for_task(self, start: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+        return start()
+
+    def can_wait(self) -> bool:
+        return False
+
+    def call_blocking(self, act: Callable[[], T]) -> T:
+        return act()
+
+    def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.to_thread(act)
+
+    around_step = around_async_step = staticmethod(nullcontext)
+    outboxes = connection_pools = staticmethod(list)
+
+    # Recording an id once, and keeping results
+
+    def inbox(self, queue: str, using: str | None) -> "_Inbox":
+        return _Inbox(queue, self)
+
+    def bridge(self, what: str) -> Any:
+        raise DeclarationError(f"{what} is async, and the simulated database has no async transactions")
+
+    def results(self, using: str | None) -> Callable[[str, Sequence[Any], bool], Any]:
+        return lambda statement, values, changes: self.execute(translated("sqlite", statement), values, changes)
+
+
+class _Inbox(SQLInbox):
+    def __init__(self, queue: str, database: SimulatedDatabase) -> None:
+        super().__init__(queue, "the simulated database", Dialect("sqlite", error=sqlite3.Error))
+        self._its = database
+
+    def start(self) -> None:
+        pass
+
+    def _in_transaction(self, act: Callable[[Any], T]) -> T:
+        with self._its.atomic():
+            return act(self._its.execute)
+
+    def _prepare_commit(self) -> None:
+        pass
+
+    def _rolled_back(self) -> Exception:
+        return RuntimeError("the transaction was rolled back")
+
+    def _outside_transaction(self, act: Callable[[Any], int]) -> int:
+        return 0 if self._its.in_transaction() else act(self._its.execute)

@@ -1,0 +1,289 @@
+"""The virtual clock, and the processes and threads that run on it. Each thread is a greenlet."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import io
+import itertools
+import math
+import signal
+import sys
+import threading
+import zlib
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+from random import Random
+from typing import Any, NoReturn
+
+from greenlet import getcurrent, greenlet
+
+BOOT = 1000.0
+"""The monotonic time at which a machine starts."""
+FIRST_PID = 5_000_000
+"""Above Linux's highest process id, so that ``/proc`` has no entry for a simulated process."""
+LATENCY = 0.0002
+"""The most seconds between the moment at which a thread could go on and the moment at which it does."""
+HELD = 0.002
+"""Seconds for which ``catch`` holds a thread."""
+IGNORED_BY_DEFAULT = (signal.SIGCHLD, signal.SIGURG)
+
+
+class DeadlockError(Exception):
+    """Every thread waits, and none has a timeout."""
+
+
+class Waiters:
+    """The threads that wait for one condition."""
+
+    def __init__(self) -> None:
+        self.threads: list[Thread] = []
+
+    def wake(self) -> None:
+        threads, self.threads = self.threads, []
+        for thread in threads:
+            thread.wake()
+
+
+class Thread(greenlet):
+    """``handle`` is what ``threading.current_thread`` returns. ``error`` is raised when its current wait ends."""
+
+    def __init__(self, process: Process, act: Callable[[], object], handle: threading.Thread | None = None) -> None:
+        super().__init__(parent=process.kernel.hub)
+        self.process = process
+        self.kernel = process.kernel
+        self.ident = next(self.kernel.idents)
+        self.handle = handle or threading.Thread(daemon=True)
+        self.handle._ident, self.handle.simulated = self.ident, self
+        self.error: type[BaseException] | None = None
+        self.turn = 0  # the scheduler ignores entries of earlier turns
+        self.has_ended = False
+        self.joining = Waiters()
+        self.gr_context = Context()
+        self._act = act
+        self.kernel.threads[self.ident] = self  # also keeps a killed thread from being unwound by its destructor
+        self.wake()
+
+    def run(self) -> None:
+        """Any other exception than SystemExit ends the simulation, because greenlet raises it in the scheduler."""
+        status = 0
+        try:
+            self._act()
+        except SystemExit as error:
+            status = error.code if isinstance(error.code, int) else int(error.code is not None)
+        self.has_ended = True
+        self.joining.wake()
+        if self is self.process.main:
+            self.process.exit(status)
+
+    def wake(self, delay: float = 0.0) -> None:
+        kernel = self.kernel
+        at = kernel.now + delay + kernel.chance.random() * LATENCY
+        heapq.heappush(kernel.agenda, (at, next(kernel.entries), self, self.turn))
+
+    def wait(self, is_over: Callable[[], object], waiters: Waiters | None, seconds: float | None = None) -> bool:
+        """Suspends this thread until ``is_over``, which ``waiters`` announce. Returns False after ``seconds``.
+        Signal handlers run meanwhile if this is the main thread."""
+        kernel, process = self.kernel, self.process
+        deadline = math.inf if seconds is None else kernel.now + seconds
+        while True:
+            while process.signals and self is process.main:
+                process.signals.popleft()()
+            if (result := bool(is_over())) or kernel.now >= deadline:
+                break
+            if waiters is not None:
+                waiters.threads.append(self)
+            if seconds is not None:
+                self.wake(deadline - kernel.now)
+            self.suspend()
+            if waiters is not None and self in waiters.threads:
+                waiters.threads.remove(self)
+        if self.error is not None:
+            error, self.error = self.error, None
+            raise error
+        return result
+
+    def sleep(self, seconds: float) -> None:
+        self.wait(bool, None, max(seconds, 1e-7))
+
+    def suspend(self) -> None:
+        """Returns to the scheduler. What belongs to a running event loop is kept for each native thread, so this
+        hides it meanwhile."""
+        loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        if loop is None:
+            self.kernel.hub.switch()
+            return
+        asyncio._set_running_loop(None)
+        self.kernel.hub.switch()
+        asyncio._set_running_loop(loop)
+        sys.set_asyncgen_hooks(*hooks)
+
+    def step(self, name: str) -> None:
+        """Marks a point at which the process acts on the world. Other threads may run first, or a fault strike."""
+        kernel = self.kernel
+        kernel.digest = zlib.crc32(f"{kernel.now} {self.ident} {name}".encode(), kernel.digest)
+        caught = [trap for trap in kernel.traps if trap(self.process, name)]
+        self.sleep(HELD if caught else 0.0)
+
+
+class Process:
+    """A process that runs ``main``. ``status`` is None while it lives, and negative if a signal has killed it.
+    ``on_exit`` has what the system cleans up after it."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        name: str,
+        main: Callable[[], object],
+        parent: Process | None,
+        environment: dict[str, str],
+    ) -> None:
+        self.kernel = kernel
+        self.name = name
+        self.pid = next(kernel.pids)
+        self.parent = parent
+        self.environment = environment
+        self.status: int | None = None
+        self.memory = 50_000_000
+        self.dies_with_parent = False
+        self.handlers: dict[int, Any] = {}
+        self.signals: deque[Callable[[], object]] = deque()
+        self.children: list[Process] = []  # until they are reaped
+        self.on_exit: list[Callable[[], object]] = []
+        self.ending = Waiters()
+        self.stopped: list[Thread] | None = None  # after SIGSTOP, the threads that could go on
+        self.stdout = self.stderr = _Output(self)
+        kernel.processes[self.pid] = self
+        if parent is not None:
+            parent.children.append(self)
+        self.main = Thread(self, main)
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.pid}"
+
+    def signal(self, number: int) -> None:
+        handler = self.handlers.get(number, signal.SIG_IGN if number in IGNORED_BY_DEFAULT else signal.SIG_DFL)
+        if self.status is not None:
+            return
+        if number == signal.SIGSTOP:
+            self.stopped = self.stopped or []
+        elif number == signal.SIGCONT:
+            threads, self.stopped = self.stopped or [], None
+            for thread in threads:
+                thread.wake()
+        elif callable(handler):
+            self.signals.append(lambda: handler(number, None))
+            self.main.wake()
+        elif handler is signal.SIG_DFL:
+            self.exit(-number)
+
+    def exit(self, status: int) -> None:
+        """Ends the process. None of its threads runs again, so no ``finally`` does."""
+        if self.status is not None:
+            return
+        self.status = status
+        self.kernel.log(self, f"has ended with status {status}")
+        for clean_up in self.on_exit:
+            clean_up()
+        self.ending.wake()
+        if self.parent is not None:
+            self.parent.signal(signal.SIGCHLD)
+        for child in self.children:
+            if child.dies_with_parent:
+                child.exit(-signal.SIGKILL)
+
+    def wait(self, seconds: float | None = None) -> int | None:
+        """Waits until the process has ended. Returns its status, or None after ``seconds``."""
+        current().wait(lambda: self.status is not None, self.ending, seconds)
+        return self.status
+
+
+class Kernel:
+    """Runs one thread at a time, and moves the clock to whichever is due next.
+
+    ``digest`` is a checksum of all steps with their times. ``lines`` has the output of all processes."""
+
+    def __init__(self, seed: int) -> None:
+        self.now = BOOT
+        self.chance = Random(f"{seed} kernel")
+        self.hub = getcurrent()
+        self.agenda: list[tuple[float, int, Thread, int]] = []
+        self.entries, self.idents, self.pids = itertools.count(), itertools.count(1), itertools.count(FIRST_PID)
+        self.threads: dict[int, Thread] = {}
+        self.processes: dict[int, Process] = {}
+        self.traps: list[Callable[[Process, str], bool]] = []
+        self.digest = 0
+        self.lines: list[str] = []
+
+    def run(self, first: Process, seconds: float) -> None:
+        """Runs until ``first`` has ended. Raises TimeoutError after so many virtual ``seconds``."""
+        agenda, streams = self.agenda, (sys.stdout, sys.stderr)
+        try:
+            while first.status is None:
+                if not agenda:
+                    raise DeadlockError
+                at, _, thread, turn = heapq.heappop(agenda)
+                process = thread.process
+                if turn != thread.turn or process.status is not None:
+                    continue
+                self.now = max(self.now, at)
+                if self.now > BOOT + seconds:
+                    raise TimeoutError(f"the simulation has not ended after {seconds:g} virtual seconds")
+                thread.turn += 1
+                if process.stopped is not None:
+                    process.stopped.append(thread)
+                elif not thread.has_ended:
+                    sys.stdout, sys.stderr = process.stdout, process.stderr
+                    thread.switch()
+                    process.stdout, process.stderr = sys.stdout, sys.stderr
+        finally:
+            sys.stdout, sys.stderr = streams
+
+    def catch(self, wanted: Callable[[Process, str], bool], seconds: float) -> Process | None:
+        """Waits until a process reaches a ``wanted`` step, and returns it while it is held before that step. Returns
+        None after ``seconds``."""
+        caught: list[Process] = []
+        waiters = Waiters()
+
+        def trap(process: Process, step: str) -> bool:
+            if caught or not wanted(process, step):
+                return False
+            caught.append(process)
+            waiters.wake()
+            return True
+
+        self.traps.append(trap)
+        current().wait(lambda: caught, waiters, seconds)
+        self.traps.remove(trap)
+        return caught[0] if caught else None
+
+    def call_later(self, seconds: float, act: Callable[[], object]) -> None:
+        """Calls ``act`` in the machine's first process, which no fault strikes."""
+        Thread(self.processes[FIRST_PID], lambda: (current().sleep(seconds), act()))
+
+    def log(self, process: Process, text: str) -> None:
+        self.lines.append(f"{self.now - BOOT:8.3f} {process}: {text}")
+
+
+class _Output(io.TextIOBase):
+    """The stdout and stderr of a process."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+
+    def write(self, text: str) -> int:
+        if text.strip():
+            self._process.kernel.log(self._process, text.rstrip())
+        return len(text)
+
+
+current: Callable[[], Thread] = getcurrent
+"""Returns the simulated thread that is running."""
+
+
+def exit_process(status: int) -> NoReturn:
+    """Ends the calling process, as ``os._exit`` does."""
+    current().process.exit(status)
+    current().suspend()
+    raise AssertionError("a thread of an ended process has run")

@@ -1,0 +1,110 @@
+"""Runs a function on a new simulated machine."""
+
+import faulthandler
+import gc
+import importlib
+import os
+import pickle
+import resource
+import sys
+import time
+import traceback
+import warnings
+from collections.abc import Callable
+from functools import cache
+from typing import NoReturn, TypeVar
+
+from postroom.brokers import connect
+from postroom.extensions import CATALOG
+from postroom.queues.discovery import load_configured
+from postroom.runtime import runtime
+from postroom.runtime.configuration import Configuration
+from postroom.runtime.extensions import Extensions
+from postroom.runtime.registry import Registry
+
+from . import programs, system
+from .broker import NODE, URL, SimulatedBroker
+from .database import SimulatedDatabase
+from .kernel import Kernel, Process, current
+
+T = TypeVar("T")
+
+VIRTUAL_SECONDS = 3600.0
+REAL_SECONDS = 60.0
+"""After so long, a simulation prints where it is and fails, because a thread computes or blocks for real."""
+SHOWN_LINES = 40
+PRELOADED = (
+    *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
+    *("postroom.consumer.consumer", "postroom.executor.async_worker", "postroom.runtime.loop_threads"),
+    *("postroom.extensions.job", "postroom.extensions.flow", "postroom.extensions.once"),
+)
+"""Modules that are imported once for all machines."""
+
+
+class SimulationError(AssertionError):
+    """The function has raised, or has not ended. The text has the traceback and the end of the machine's log."""
+
+
+class Machine:
+    """What a simulated function gets. It runs in the first process, which has the settings of an application."""
+
+    def __init__(self) -> None:
+        self.kernel = current().kernel
+        self.broker = SimulatedBroker()
+        self.database = SimulatedDatabase(self.broker)
+        system.replace({connect: {"connect": lambda *_, **__: self.broker}})
+        runtime.start(runtime.Runtime(Configuration(), Registry(load_configured), Extensions(CATALOG), time.time))
+        runtime.current().configuration.use_database(self.database)
+
+    def start(self, node: str, module: str, *arguments: str, **environment: str) -> Process:
+        """Starts ``python -m MODULE ARGUMENTS``. ``node`` names it in the log, and for faults of the network."""
+        return programs.start(node, module, *arguments, **environment, **{NODE: node})
+
+
+def simulate(act: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUAL_SECONDS) -> T:
+    """Calls ``act`` on a new machine, in a fork of this process, and returns its result, which must be picklable.
+    Raises SimulationError."""
+    _preload()
+    reading, writing = os.pipe()
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the child needs no other thread
+        pid = os.fork()
+    if pid == 0:
+        _run_in_child(act, seed, seconds, writing)
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe:
+        answer = pipe.read()
+    _, status = os.waitpid(pid, 0)
+    if not answer:
+        raise SimulationError(f"the simulation with seed {seed} has died with the wait status {status}")
+    result, error = pickle.loads(answer)
+    if error:
+        raise SimulationError(f"with seed {seed}:\n{error}")
+    return result
+
+
+@cache
+def _preload() -> None:
+    for name in PRELOADED:
+        importlib.import_module(name)
+
+
+def _run_in_child(act: Callable[[Machine], object], seed: int, seconds: float, pipe: int) -> NoReturn:
+    end, results, kernel = os._exit, [], Kernel(seed)
+    try:
+        gc.disable()  # a collection would run destructors at moments that the seed does not decide
+        faulthandler.dump_traceback_later(REAL_SECONDS, exit=True, file=sys.__stderr__)
+        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(10_000, most % 2**63), most))  # for the scoreboards
+        first = Process(kernel, "machine", lambda: results.append(act(Machine())), None, {"POSTROOM_BROKER": URL})
+        system.install(kernel, seed)
+        try:
+            kernel.run(first, seconds)
+            error = "" if results else "the machine's first process has exited"
+        except BaseException:  # noqa: BLE001 - the parent raises it
+            error = "\n".join([*kernel.lines[-SHOWN_LINES:], traceback.format_exc()])
+        with os.fdopen(pipe, "wb") as file:
+            pickle.dump((results[0] if results else None, error), file)
+    except BaseException:  # noqa: BLE001 - this process must never return into its parent's code
+        traceback.print_exc(file=sys.__stderr__)
+    finally:
+        end(0)

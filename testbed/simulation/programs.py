@@ -1,0 +1,107 @@
+"""Starts simulated processes: Python modules as programs, and the copies that an executor forks."""
+
+import os
+import runpy
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from postroom.child_processes import PR_SET_PDEATHSIG
+from postroom.executor import executor
+from postroom.executor.protocol import Declared, Fork, Forked, Start
+from postroom.executor.worker_log import WorkerLog
+
+from . import sockets
+from .kernel import Process, current, exit_process
+
+IMPORT_SECONDS = (0.05, 0.4)
+"""How long a new interpreter takes at least and at most to reach its program."""
+FORK_SECONDS = 0.01
+
+
+def start(name: str, module: str, *arguments: str, **environment: str) -> Process:
+    """Starts ``python -m MODULE ARGUMENTS`` as a child of the calling process, with further variables."""
+    parent = current().process
+
+    def main() -> None:
+        time.sleep(parent.kernel.chance.uniform(*IMPORT_SECONDS))
+        sys.argv = [module, *arguments]  # the program reads them before another one can run
+        runpy.run_module(module, run_name="__main__")
+
+    return Process(parent.kernel, name, main, parent, parent.environment | environment)
+
+
+class Popen:
+    """Replaces ``subprocess.Popen`` for commands of the form ``python -m MODULE``."""
+
+    def __init__(self, command: Sequence[str], pass_fds: Sequence[int] = (), **_: Any) -> None:
+        module, *arguments = command[command.index("-m") + 1 :]
+        self._process = start(module.rpartition(".")[2], module, *arguments)
+        self.pid, self.wait = self._process.pid, self._process.wait
+        sockets.inherit(self._process, pass_fds)
+
+    def __class_getitem__(cls, item: object) -> type:
+        return cls
+
+    def poll(self) -> int | None:
+        return self._process.status
+
+
+def fork_executor(channel: executor.Channel, request: Fork, declared: Declared, start: Start) -> executor.Channel:
+    """Replaces the executor's ``_forked``. A greenlet cannot be copied, so the copy begins where a fork returns."""
+    original, descriptors = current().process, channel.received
+
+    def main() -> None:
+        time.sleep(FORK_SECONDS)
+        own = executor.Channel(*descriptors)
+        own.send(Forked(os.getpid()), *([] if request.template else [declared]))
+        executor.work(own, declared, start, WorkerLog(start.log))
+
+    current().step("fork")
+    name = "template" if request.template else "executor"
+    copy = Process(original.kernel, name, main, original.parent, dict(original.environment))
+    copy.handlers, copy.dies_with_parent = dict(original.handlers), True
+    sockets.inherit(copy, descriptors)
+    sockets.by_descriptor[descriptors[0]].close_in(original)
+    return channel
+
+
+def kill(pid: int, number: int) -> None:
+    """Replaces ``os.kill`` and ``os.killpg``. Every process leads a group that has no other member."""
+    thread = current()
+    thread.kernel.processes[pid].signal(number)
+    if thread.process.status is not None:
+        exit_process(thread.process.status)
+
+
+def waitpid(pid: int, options: int) -> tuple[int, int]:
+    assert (pid, options) == (-1, os.WNOHANG)
+    children = current().process.children
+    for child in children:
+        if child.status is not None:
+            children.remove(child)
+            return child.pid, -child.status if child.status < 0 else child.status << 8
+    return 0, 0
+
+
+def prctl(option: int, value: int | bytes) -> bool:
+    process = current().process
+    process.dies_with_parent |= option == PR_SET_PDEATHSIG
+    return True
+
+
+def set_handler(number: int, handler: Any) -> Any:
+    before, current().process.handlers[number] = get_handler(number), handler
+    return before
+
+
+def get_handler(number: int) -> Any:
+    return current().process.handlers.get(number, signal.SIG_DFL)
+
+
+def print_stacks(number: int, **_: Any) -> None:
+    """Replaces ``faulthandler.register``."""
+    set_handler(number, partial(print, "the stacks were requested by signal"))

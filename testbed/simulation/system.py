@@ -1,0 +1,147 @@
+"""Puts the simulation in the place of the operating system. That cannot be undone, so it needs its own process."""
+
+import _thread
+import asyncio
+import datetime
+import faulthandler
+import gc
+import io
+import logging
+import os
+import queue
+import random
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, MutableMapping
+from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
+from typing import Any
+
+from postroom import child_processes, disks, threads
+from postroom.executor import executor, fork, report, slot
+
+from . import blocking, programs, sockets
+from .kernel import BOOT, Kernel, current, exit_process
+
+EPOCH = datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC).timestamp()
+"""The wall-clock time at which a machine starts."""
+
+
+def install(kernel: Kernel, seed: int) -> None:
+    entropy = random.Random(f"{seed} entropy")
+    random.seed(seed)
+    replace(
+        {
+            time: {
+                "monotonic": lambda: kernel.now,
+                "time": lambda: EPOCH - BOOT + kernel.now,
+                "sleep": lambda seconds: current().sleep(seconds),
+            },
+            threading: {
+                "Lock": blocking.Lock,
+                "_allocate_lock": blocking.Lock,
+                "get_ident": lambda: current().ident,
+                "current_thread": lambda: current().handle,
+                "main_thread": lambda: current().process.main.handle,
+            },
+            threading.Thread: {"start": blocking.start, "join": blocking.join, "is_alive": blocking.is_alive},
+            ThreadPoolExecutor: {"submit": blocking.submit},
+            _thread: {"start_new_thread": blocking.start_new_thread},
+            queue: {"SimpleQueue": blocking.SimpleQueue},
+            asyncio: {"new_event_loop": sockets.EventLoop},
+            asyncio.events: {"new_event_loop": sockets.EventLoop},
+            socket: {
+                "socketpair": sockets.socketpair,
+                "send_fds": sockets.send_fds,
+                "recv_fds": sockets.recv_fds,
+                "gethostname": lambda: "simulated",
+            },
+            os: {
+                "environ": _Environment(),
+                "getpid": lambda: current().process.pid,
+                "getpgid": lambda pid: pid,
+                "kill": programs.kill,
+                "killpg": programs.kill,
+                "waitpid": programs.waitpid,
+                "_exit": exit_process,
+                "urandom": entropy.randbytes,
+                "set_inheritable": _nothing,
+                "register_at_fork": _nothing,
+            },
+            random: {"_urandom": entropy.randbytes},
+            signal: {"signal": programs.set_handler, "getsignal": programs.get_handler, "siginterrupt": _nothing},
+            faulthandler: {"register": programs.print_stacks},
+            subprocess: {"Popen": programs.Popen},
+            gc: {"freeze": _nothing},
+            sys: {"stdin": io.StringIO()},
+            logging.Logger: {"callHandlers": _log},
+            # Postroom's own functions that use the system by other means.
+            child_processes: {"prctl": programs.prctl},
+            disks: {"of_this_process": list},
+            executor: {"_forked": programs.fork_executor, "socket": _socket_module()},
+            fork: {"obstacle": lambda _: ""},
+            report: {"peak": lambda: current().process.memory},
+            threads: {"_thread_local": blocking.Local()},
+            slot: {"_raise_in_thread": blocking.raise_in_thread},
+        }
+    )
+
+
+def replace(replacements: dict[Any, dict[str, Any]]) -> None:
+    """Sets these attributes, and also replaces the functions and classes that Postroom has imported by name."""
+    by_original = {}
+    for owner, attributes in replacements.items():
+        for name, replacement in attributes.items():
+            if callable(original := getattr(owner, name)) and isinstance(owner, ModuleType):
+                by_original[id(original)] = original, replacement  # the original is kept, so its id stays its own
+            setattr(owner, name, replacement)
+    for name, module in list(sys.modules.items()):
+        if name.startswith("postroom."):
+            found = {
+                each: by_original[id(value)][1] for each, value in vars(module).items() if id(value) in by_original
+            }
+            vars(module).update(found)
+
+
+def _socket_module() -> ModuleType:
+    """Returns ``socket`` as an executor sees it, which opens a descriptor that it has inherited."""
+    module = ModuleType("socket")
+    module.socket = lambda fileno: sockets.Socket(sockets.by_descriptor[fileno])
+    module.recv_fds = sockets.recv_fds
+    return module
+
+
+class _Environment(MutableMapping[str, str]):
+    """The environment variables of the running process."""
+
+    def __getitem__(self, name: str) -> str:
+        return current().process.environment[name]
+
+    def __setitem__(self, name: str, value: str) -> None:
+        current().process.environment[name] = value
+
+    def __delitem__(self, name: str) -> None:
+        del current().process.environment[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(current().process.environment)
+
+    def __len__(self) -> int:
+        return len(current().process.environment)
+
+    def copy(self) -> dict[str, str]:
+        return dict(self)
+
+
+def _log(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Bypasses the handlers, of which every process adds its own to the same loggers."""
+    thread = current()
+    thread.kernel.log(thread.process, f"{record.levelname} {logging.Formatter().format(record)}")
+
+
+def _nothing(*arguments: object, **keywords: object) -> None:
+    pass
