@@ -454,9 +454,7 @@ class ExecutorPool:
         if self.stopping or executor in self._retiring:
             self._end_replaced()
             return
-        most = queue.declaration.recycle_events
-        load = executor.load[queue.name] if queue.declaration.prefork is None else len(executor.events)
-        spent = most is not None and executor.done.total() + load >= most
+        spent = executor.is_spent(queue.declaration)
         if executor.alone:
             if spent and not executor.events:
                 executor.end()
@@ -476,7 +474,7 @@ class ExecutorPool:
     def _died(self, executor: ExecutorProcess, status: int) -> None:
         how = OVERDUE if executor.overdue else how_it_ended(status)
         idle = executor.able and not executor.done and not executor.running()
-        had = {self._deliveries.queues[event.delivery.queue] for event in executor.events.values()}
+        had = dict.fromkeys(self._deliveries.queues[event.delivery.queue] for event in executor.events.values())
         for event in executor.take_finished():
             self._settlement.consumed([event], None)
         if not executor.alone:
@@ -502,7 +500,7 @@ class ExecutorPool:
             if not self._able and not executor.alone:  # an ordinary executor may still be starting
                 for queue in self.served:
                     self._deliveries.unsubscribe(queue)
-        elif not executor.stopping:
+        elif not executor.stopping or (not executor.killed and (executor.status or executor.running())):
             self._log.executor_died(self.names, how, executor.alone)
             # If it died idle, no event caused that, and the next executor may die too. So back off.
             self._failures += idle

@@ -110,6 +110,7 @@ class ExecutorProcess:
         self.stopping = False
         self.done: Counter[str] = Counter()  # the events that it has run, by queue
         self.memory = 0  # peak usage, in bytes
+        self._recycling: list[QueueDeclaration] = []
         self._latest_place = 0
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
@@ -150,6 +151,7 @@ class ExecutorProcess:
         ``Unable``."""
         self.queues = {queue.name: queue for queue in queues}
         self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
+        self._recycling = [queue for queue in queues if queue.recycle_events is not None]
         self.load = {queue.name: 0 for queue in queues}
         self.send(Serve(list(self.queues), threads))
 
@@ -161,11 +163,21 @@ class ExecutorProcess:
         places = PLACES - 1 - len(self.events)
         if queue.kind.is_batch and places < queue.batch_size:
             return 0
-        if queue.recycle_events is None:
-            return places
+        return places if queue.recycle_events is None else min(places, self._left(queue))
+
+    def is_spent(self, ran: QueueDeclaration) -> bool:
+        """Returns whether ``recycle_events`` calls for a new executor, now that events of this queue have been sent
+        or have ended. It does at the latest when any queue has no allowance left."""
+        if ran.recycle_events is not None and self.done.total() + self.load[ran.name] >= ran.recycle_events:
+            return True
+        return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
+
+    def _left(self, queue: QueueDeclaration) -> int:
+        """Returns what is left of the queue's ``recycle_events``. A prefork queue counts the events of all queues."""
+        assert queue.recycle_events is not None
         if queue.prefork is not None:
-            return min(places, queue.recycle_events - self.done.total() - len(self.events))
-        return min(places, queue.recycle_events - self.done[queue.name] - self.load[queue.name])
+            return queue.recycle_events - self.done.total() - len(self.events)
+        return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
 
     def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
         """Gives events of one queue their places, and returns the message that starts them. The executor then runs
@@ -360,6 +372,12 @@ class ExecutorProcess:
         return True
 
     # Its end
+
+    @property
+    def was_cut_off(self) -> bool:
+        """Whether the consumer has killed it through no fault of its events. Being told to stop is not enough: an
+        executor then finishes its events, and one of them may crash it."""
+        return self.stopping and self.killed and not self.overdue
 
     def end(self) -> None:
         """Tells the executor to finish its running events and exit. If a thread of the application keeps it alive

@@ -68,7 +68,7 @@ class Quarantine:
             self.executor = None
         running = executor.running()
         seconds = {busy.event: busy.seconds for busy in executor.busy()}
-        is_cut_off = executor.stopping and executor.killed and not executor.overdue
+        is_cut_off = executor.was_cut_off
         # The worker of a prefork queue decides itself whether an event that has started runs again.
         lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].prefork is not None]
         for event in lost:
@@ -76,14 +76,14 @@ class Quarantine:
             self._settlement.interrupted(
                 event, BY_CONSUMER if innocent else how, seconds.get(event), CUT_OFF if is_cut_off else ""
             )
-        running = [slot for slot in running if slot[0] not in lost]
-        started = running
-        if running:
+        started = [slot for slot in running if slot[0] not in lost]
+        if started:
             self.open()  # the events that were running will run again, alone
-        if executor.stopping and not executor.overdue:
-            running = []  # we have ended it
         on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
-        guilty, groups = blame(running, list(executor.overdue), on_loop)
+        # The events of prefork queues count as running, because any of them may be the culprit.
+        guilty, groups = blame([] if is_cut_off else running, list(executor.overdue), on_loop)
+        guilty = [event for event in guilty if event not in lost]
+        groups = [group for group in groups if group[0] not in lost]
         for event in guilty:
             self._settlement.crashed(event, how, seconds.get(event))
         for slot in started:

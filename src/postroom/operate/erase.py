@@ -91,6 +91,7 @@ class _Erasure:
         self._broker = broker
         self._value = value
         self._delete = delete
+        self._has_consumers = False
         self._flows: defaultdict[str, set[str]] = defaultdict(set)  # by queue: those whose event has matched
         self._seen: set[tuple[str, str]] = set()  # the flows and results, which can have rows in two tables
 
@@ -117,6 +118,7 @@ class _Erasure:
                 return
 
     def queue(self, queue: str, figures: Figures, any_delayed: bool, has_flows: bool) -> None:
+        self._has_consumers |= bool(figures.consumers)
         found: dict[str, EventState] = {}
         read: Counter[EventState] = Counter()
         delayed: set[str] = set()
@@ -230,8 +232,10 @@ class _Erasure:
 
     def history(self) -> None:
         store = store_of(self._broker)
-        if self._delete and store.keeps_details and any(gap.kind == "pending" for gap in store.gaps()):
-            # Consumers still buffer their latest attempts, also those of the events that were just cancelled.
+        # Consumers still buffer their latest attempts, also those of the events that were just cancelled. One that
+        # has only just started has not yet said so in the history.
+        is_buffered = self._has_consumers or any(gap.kind == "pending" for gap in store.gaps())
+        if self._delete and store.keeps_details and is_buffered:
             time.sleep(2 * WRITE_INTERVAL)
         for attempt in store.erase(partial(in_attempt, self._value), dry_run=not self._delete):
             self.report.counts[f"attempts in the history of {attempt.queue}"] += 1
