@@ -10,6 +10,7 @@ from . import page
 
 SOAKS = {
     "chaos": "draws workloads and faults from a seed, and checks the history against every promise",
+    "simulation": "plays such rounds with the real consumer on a virtual clock, where each seed repeats exactly",
     "deploy": "validates the Kubernetes manifests, and runs the rules and Grafana's queries on a real Prometheus",
     "night": "stages faults: is each reported in time, and nothing else? (rows: faults, healthy, checks, or a fault)",
     "alarm": "sets RabbitMQ's memory alarm under load",
@@ -91,6 +92,7 @@ ON_EACH_BROKER = (
     "wagtail",
 )
 ON_SERVERS = ("deploy", "night")  # cases for each broker that has a server
+SEEDED = {"chaos": ("seed", "seconds", "framework"), "simulation": ("seed", "seconds")}
 DATABASES = ("activity",)  # cases that run on several databases
 
 
@@ -101,9 +103,9 @@ def main() -> int:
     parser.add_argument("--broker", choices=BROKERS)
     parser.add_argument("--database", choices=("sqlite", "postgres", "mariadb"), help="the application's database")
     parser.add_argument("--row", help="only this part of a case that has rows")
-    parser.add_argument("--seed", type=int, help="the soak chaos: the seed of its first round")
+    parser.add_argument("--seed", type=int, help="chaos and simulation: the seed of the first round")
     parser.add_argument(
-        "--seconds", type=float, help="chaos: for how long it begins rounds, on each broker; night: the healthy load"
+        "--seconds", type=float, help="chaos and simulation: for how long rounds begin; night: the healthy load"
     )
     parser.add_argument(
         "--framework", choices=("django", "sqlalchemy", "async-sqlalchemy"), help="the soak chaos: that of all rounds"
@@ -118,13 +120,13 @@ def main() -> int:
         return 0
     if args.case not in cases:
         parser.error(f"no {args.kind} {args.case!r}; there are {', '.join(cases)}")
-    name = "chaos.soak" if args.case == "chaos" else args.case.replace("-", "_")
+    name = f"{args.case}.soak" if args.case in SEEDED else args.case.replace("-", "_")
     module = importlib.import_module(f"benchmarks.{package}.{name}")
     seeded = {
         option: value for option in ("seed", "seconds", "framework") if (value := getattr(args, option)) is not None
     }
-    if seeded and args.case != "chaos" and (args.case, *seeded) != ("night", "seconds"):
-        parser.error(f"the {args.kind} {args.case} has no --seed, --seconds or --framework")
+    for option in seeded.keys() - {*SEEDED.get(args.case, ()), *["seconds"] * (args.case == "night")}:
+        parser.error(f"the {args.kind} {args.case} has no --{option}")
     if args.database is not None and args.case not in DATABASES:
         parser.error(f"the {args.kind} {args.case} has no database")
     if args.row is not None and args.row not in getattr(module, "ROWS", {}):

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.soaks.chaos import report
 from benchmarks.soaks.chaos.checker import check
 from benchmarks.soaks.chaos.history import (
+    CRASH,
     ADA,
     BYSTANDERS,
     Alive,
@@ -83,7 +84,15 @@ class Story:
         self.state.dead.append(Letter(event, reason, 1, crashes))
         return self
 
-    def broken(self):
+    def crash(self, event, at, **run):
+        """Adds a run that ends its own executor."""
+        pid = run.setdefault("pid", EXECUTOR + len(self.records))
+        self.records.append(Fault(at + 0.5, at + 0.5, CRASH, Harm.KILL_EXECUTOR, [ONE], pid, event))
+        return self.run(event, at, outcome="killed", **run)
+
+    def broken(self, idle=1):
+        """Returns the broken rules of a round that ends ``idle`` seconds after its last record."""
+        self.state.at = idle + max((each.at for each in self.records if each is not self.state), default=0)
         return sorted({violation.rule for violation in check(self.plan, self.records)})
 
 
@@ -111,6 +120,50 @@ def test_a_failover_may_undo_the_burial_that_let_a_later_event_begin(failover, b
     )
     story.run("a", 10, outcome="killed").run("b", 11).run("a", 30, outcome="killed").dead("a", crashes=1)
     assert ("order" in story.broken()) == broken
+
+
+class TestLiveness:
+    @pytest.mark.parametrize(("at", "broken"), [(50, []), (70, ["liveness"])])
+    def test_a_due_event_starts_within_a_minute(self, at, broken):
+        assert Story().publish("a").run("a", at).broken() == broken
+
+    def test_it_may_wait_for_its_delay_for_a_fault_or_for_other_events(self):
+        assert Story().publish("a", delay=65).run("a", 70).broken() == []
+        assert Story().publish("a").fault(Harm.DISCONNECT, 5, 65).run("a", 70).broken() == []
+        assert Story().publish("a").publish("b").run("b", 1, 65).run("a", 70).broken() == []
+
+    def test_a_later_restart_does_not_hide_a_stall(self):
+        assert Story().publish("a").fault(Harm.KILL, 69).run("a", 70).broken() == ["liveness"]
+
+    def test_an_event_that_never_runs_is_lost_too(self):
+        assert Story().publish("a").broken(idle=90) == ["liveness", "lost"]
+
+
+class TestBounds:
+    @pytest.mark.parametrize(("crashes", "broken"), [(3, []), (4, ["bounds"])])
+    def test_crashes_are_counted_once_the_event_runs_alone(self, crashes, broken):
+        story = Story(max_crashes=2).publish("a").dead("a", crashes=2)
+        for number in range(crashes):
+            story.crash("a", 10 + 10 * number)
+        assert story.broken() == broken
+
+    def test_failures_are_counted_across_consumers(self):
+        story = Story(max_attempts=2).publish("a").run("a", 10, outcome="failed").fault(Harm.STOP, 11, nodes=[ONE])
+        story.run("a", 20, outcome="failed", node=TWO).run("a", 30, outcome="failed", node=TWO, attempt=2).dead("a")
+        assert "bounds" in story.broken()
+
+    @pytest.mark.parametrize(("attempt", "broken"), [(1, []), (2, ["blame"])])
+    def test_only_an_event_that_ran_alone_is_charged_with_a_crash(self, attempt, broken):
+        story = Story().publish("a").publish("b").run("a", 10, outcome="killed").run("b", 10, outcome="killed")
+        story.fault(Harm.KILL_EXECUTOR, 10.6, nodes=[ONE], pid=EXECUTOR).run("a", 20, pid=1)
+        assert story.run("b", 30, pid=1, attempt=attempt).broken() == broken
+
+    @pytest.mark.parametrize(("interval", "broken"), [(0.5, []), (0.3, ["rate"])])
+    def test_starts_keep_the_rate(self, interval, broken):
+        story = Story(rate=2)
+        for number in range(6):
+            story.publish(str(number)).run(str(number), 10 + number * interval)
+        assert story.broken() == broken
 
 
 class TestOperator:

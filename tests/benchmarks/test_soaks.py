@@ -12,7 +12,7 @@ from benchmarks.result import Result
 
 pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 
-SOAKS = [case for case in ALL_SOAKS if case != "chaos"]  # see test_chaos.py
+SOAKS = [case for case in ALL_SOAKS if case not in ("chaos", "simulation")]  # these have files of their own
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
 ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in")]
 OF_CELERY = ("celery", "celery-kills")

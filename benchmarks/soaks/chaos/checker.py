@@ -1,21 +1,25 @@
 """Holds a history against the promises of docs/concepts.md. It is a pure function, with one rule for each promise."""
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
 from . import flow_checker, reasons
-from .events import Event, Removal, Round, Run
-from .history import Record, Removed, result_of
+from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
+from .history import CRASH, Record, Removed, result_of
 from .plan import Plan
 from .programs import SYNC
 from .workloads import CELERY_PROCESSES
 
 CLOCKS = 0.05
 """Seconds by which the broker's wall clock may drift from the monotonic one during a delay."""
-USUAL_TIMEOUT = 30.0
-"""The time limit of an event that has none of its own."""
+IDLE = 60.0
+"""Seconds for which a queue may stand still while an event waits and nothing is wrong. It exceeds a lease, the
+longest backoff of a reconnection, and the wait for a frozen template."""
+RATE_WINDOW = 4
+"""The intervals between starts over which a rate is judged. One of them may be lost to a late start."""
 RUNS_OF_A_TASK = 3
 """How often a Celery task with ``acks_late`` may lose its process."""
 
@@ -87,6 +91,52 @@ def attempts(round: Round) -> Findings:
             if run.attempt > 1 + failures and run.attempt > 1 + failures + len(reasons.for_a_crash(round, event)):
                 yield f"it had attempt {run.attempt} after {failures} failures", [event]
                 break
+
+
+def blame(round: Round) -> Findings:
+    """An event is not charged with the end of its executor if others were running there too, unless it hangs."""
+    killed = [(event, run) for event, run in _runs_of((*round.events, *round.flows)) if run.outcome == "killed"]
+    together = Counter(run.pid for _, run in killed)
+    for event, run in killed:
+        if together[run.pid] == 1 or isinstance(event, Flow) or event.workload.is_task or event.publish.hangs:
+            continue
+        following = next((each for each in event.runs if each.at > run.at), None)
+        until = following.at if following else math.inf
+        is_charged = following.attempt > run.attempt if following else any(each.crashes for each in event.letters)
+        others = [fault for fault in reasons.for_a_crash(round, event) if fault.pid != run.pid]
+        if is_charged and not any(run.at < fault.until and fault.at < until for fault in others):
+            yield "it was charged with a crash, although it was not running alone", [event]
+
+
+def bounds(round: Round) -> Findings:
+    """Across all consumers, an event fails at most ``max_attempts`` times, and ends its executor at most
+    ``max_crashes`` times once it runs alone. A requeue gives it these numbers again, and so may a fault."""
+    for event in round.events:
+        workload = event.workload
+        crashes = [fault for fault in round.faults if fault.name == CRASH and fault.how == event.id]
+        failures = sum(run.outcome == "failed" for run in event.runs)
+        if not crashes and failures <= workload.max_attempts:
+            continue
+        faults = [fault for fault in reasons.for_a_second_copy(round, event, math.inf) if fault not in crashes]
+        lives = (1 + len(event.requeues)) * (1 + len(faults))
+        among_others = (workload.batch_size or 1).bit_length()  # a batch is halved until the event is alone
+        most = RUNS_OF_A_TASK if workload.is_task else min(workload.max_crashes, workload.max_attempts)
+        if failures > lives * workload.max_attempts:
+            yield f"it failed {failures} times, and has {workload.max_attempts} attempts", [event]
+        elif len(crashes) > lives * (most + among_others):
+            yield f"it ended its executor {len(crashes)} times, and may do so {most} times", [event]
+
+
+def liveness(round: Round) -> Findings:
+    """While no fault is at work, a queue in which an event is due does not stand still."""
+    faults = [(each.at, each.until) for each in round.faults if each.name not in (CRASH, HARD_TIMEOUT)]
+    for workload in round.plan.workloads:
+        events = [event for event in round.events if event.workload is workload]
+        runs = [(run.at, run.until) for _, run in _runs_of(events)]
+        for since, until in _gaps([*faults, *runs, (round.state.at, round.state.at)], IDLE):
+            waiting = [event for event in events if _waits(round, event, until - IDLE, until)]
+            if waiting:
+                yield f"it was due, but {workload.queue} ran nothing for {until - since:.0f} s", waiting[:1]
 
 
 def duplicate(round: Round) -> Findings:
@@ -235,20 +285,37 @@ def limit(round: Round) -> Findings:
                     yield f"{len(counted)} ran at the same time, and {most} may", counted
 
 
+def rate(round: Round) -> Findings:
+    """The events of a key start evenly spread, as ``rate`` says, unless a fault has moved or delayed them."""
+    for workload in round.plan.workloads:
+        for events in round.by_key(workload) if workload.rate else []:
+            runs = sorted(_runs_of(events), key=lambda pair: pair[1].at)
+            for (first, earlier), (last, later) in zip(runs, runs[RATE_WINDOW:], strict=False):
+                is_disturbed = any(
+                    fault.at < later.at and earlier.at < fault.until + round.plan.margin for fault in round.faults
+                )
+                if later.at - earlier.at < (RATE_WINDOW - 1) / workload.rate and not is_disturbed:
+                    yield f"{RATE_WINDOW + 1} started within {later.at - earlier.at:.2f} s", [first, last]
+                    break
+
+
 def concurrency(round: Round) -> Findings:
     """A consumer runs no more events of a queue at a time than ``concurrency`` and ``processes`` allow. A queue that
     declares neither runs one at a time, except in a shared pool. Celery's queues share a pool of their own."""
     for workload in round.plan.workloads:
         runs = _runs_of(event for event in round.events if event.workload is workload)
         for node in round.plan.consumers:
-            if workload.declared or node not in round.plan.pools:
+            if workload.declared or node not in round.plan.pools or round.plan.is_apart(workload):
                 total = CELERY_PROCESSES if workload.is_task else workload.declared or 1
                 yield from _beyond(round, node, runs, total, workload.concurrency or 1)
 
 
 def threads(round: Round) -> Findings:
     """A shared pool runs no more synchronous workers at a time than it has threads."""
-    runs = _runs_of(event for event in round.events if not round.plan.is_async(event.workload))
+    plan = round.plan
+    runs = _runs_of(
+        each for each in round.events if not (plan.is_async(each.workload) or plan.is_apart(each.workload))
+    )
     for flow in round.flows:
         if flow.publish.queue == SYNC:  # its children may be async
             runs += [(flow, run) for step, its in flow.steps.items() if len(step.place) == 1 for run in its]
@@ -257,23 +324,26 @@ def threads(round: Round) -> Findings:
 
 
 def recycle(round: Round) -> Findings:
-    """No process runs more than ``recycle_events`` events of a queue."""
+    """No process runs more than ``recycle_events`` events of a queue, except that a batch is never divided."""
     processes: dict[tuple[str, str, int], list[Event]] = {}
     for event, run in _runs_of(round.events):
-        processes.setdefault((event.workload.queue, run.node, run.pid), []).append(event)
+        events = processes.setdefault((event.workload.queue, run.node, run.pid), [])
+        if not (event.workload.batch_size and event in events):  # the halves of a batch run again
+            events.append(event)
     for (_, _, pid), events in processes.items():
-        if len(events) > (most := events[0].workload.recycle_events or len(events)):
+        workload = events[0].workload
+        if len(events) >= (most := workload.recycle_events or len(events)) + (workload.batch_size or 1):
             yield f"process {pid} ran {len(events)} events, and may run {most}", events
 
 
 def time_limit(round: Round) -> Findings:
     """An event that hangs is stopped at its own time limit, and no event is interrupted long before its limit."""
     for event, run in _runs_of(round.events):
-        soft, hard = event.publish.timeout, event.publish.hard_timeout
-        first, last, lasted = soft or hard or USUAL_TIMEOUT, hard or soft or USUAL_TIMEOUT, run.until - run.at
+        soft, hard, usual = event.publish.timeout, event.publish.hard_timeout, event.workload.timeout
+        first, last, lasted = soft or hard or usual, hard or soft or usual, run.until - run.at
         if event.publish.hangs and run.until > reasons.interrupted_by(round, run, last):
             yield f"it ran for {lasted:.1f} s, and its limit is {last:g} s", [event]
-        elif run.error.startswith(("TimeLimitReached", "SoftTimeLimit")) and lasted < first - reasons.MARGIN:
+        elif run.error.startswith(("TimeLimitReached", "SoftTimeLimit")) and lasted < first - round.plan.margin:
             yield f"it was interrupted after {lasted:.1f} s, and its limit is {first:g} s", [event]
 
 
@@ -327,6 +397,9 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
     phantom,
     buried,
     attempts,
+    blame,
+    bounds,
+    liveness,
     duplicate,
     acks_late,
     recorded,
@@ -338,6 +411,7 @@ RULES: tuple[Callable[[Round], Findings], ...] = (
     once,
     order,
     limit,
+    rate,
     concurrency,
     threads,
     recycle,
@@ -354,6 +428,25 @@ def _runs_of(events: Iterable[Event]) -> Runs:
     return [(event, run) for event in events for run in event.runs]
 
 
+def _gaps(spans: list[tuple[float, float]], least: float) -> Iterator[tuple[float, float]]:
+    """Yields the times between these spans that are at least so long."""
+    covered = -math.inf
+    for since, until in sorted(spans):
+        if since - covered >= least:
+            yield covered, since
+        covered = max(covered, until)
+
+
+def _waits(round: Round, event: Event, since: float, until: float) -> bool:
+    """Whether the event was certainly due throughout this time, and had yet to run for the first time."""
+    if event.answer is None or not reasons.exists(round, event) or event.may_be_cancelled:
+        return False
+    if event.publish.delay and round.plan.broker == "rabbitmq":  # after a restart it may be minutes late
+        return False
+    is_unstarted = event.runs[0].at >= until if event.runs else not (event.letters or event.workload.unique)
+    return is_unstarted and event.answer.at + event.publish.delay <= since
+
+
 def _more_than(most: int, runs: Runs) -> Iterator[tuple[float, Runs]]:
     """Yields each moment at which a run begins and more than ``most`` are running, with those runs."""
     running: Runs = []
@@ -365,13 +458,13 @@ def _more_than(most: int, runs: Runs) -> Iterator[tuple[float, Runs]]:
 
 def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findings:
     """Finds more than ``each`` runs at a time in one executor of the node, or more than ``total`` in all of them.
-    One suspect may run in addition, alone in its executor."""
+    One suspect may run in addition, alone in its executor, and so may the executors that a reload has replaced."""
     for _, running in _more_than(min(total, each), [pair for pair in runs if pair[1].node == node]):
         pids = Counter(run.pid for _, run in running)
         events = [event for event, _ in running]
         if max(pids.values()) > each:
             yield f"an executor of {node} ran {max(pids.values())} at the same time, and may run {each}", events
-        elif len(running) > total:
+        elif len(running) > total and not reasons.for_two_pools(round, running[0][1], running[-1][1]):
             suspect = any(pids[run.pid] == 1 and reasons.for_a_suspect(round, event, run) for event, run in running)
             if len(running) > total + suspect:
                 yield f"{node} ran {len(running)} at the same time, and may run {total}", events

@@ -32,7 +32,8 @@ from .programs import Operation, Place, Step
 from .workloads import Workload
 
 HARD_TIMEOUT = "hard_timeout"
-"""The name of the fault that stands for a consumer's kill of an executor at a hard time limit."""
+"""The name of the fault that stands for a consumer's kill of an executor at a hard time limit. Its ``how`` is the
+event."""
 
 
 class Run(Struct, eq=False):
@@ -112,7 +113,8 @@ class Flow(Event, eq=False):
 class Round:
     """``events`` and ``flows`` are in the order of their publishes. ``state`` is the last one that was recorded.
     ``strays`` are the dead letters of events that no publisher has sent, such as child flows and parallel steps.
-    ``faults`` include the runs that hang until their hard time limit, because each of them kills its executor."""
+    ``faults`` are in the order of their beginnings. They include the runs that hang until their hard time limit,
+    because each of them kills its executor."""
 
     def __init__(self, plan: Plan, records: Sequence[Record]) -> None:
         self.plan = plan
@@ -166,6 +168,10 @@ class Round:
                 case Ended():
                     runs[each.run].until, runs[each.run].outcome = each.at, each.outcome
                     runs[each.run].error = each.error
+        for event in events.values():
+            for run in event.runs if event.publish.hangs else []:
+                if run.error.startswith("CancelledError"):  # that is how a time limit reaches an async worker
+                    run.outcome = "failed"
         self.strays: list[Letter] = []
         for letter in self.state.dead:
             (events[letter.id].letters if letter.id in events else self.strays).append(letter)
@@ -175,17 +181,22 @@ class Round:
         for event in self.events:
             event.removals = [each for each in self.removals if each.may_remove(event)]
         self.faults += [
-            Fault(run.at, run.until, HARD_TIMEOUT, Harm.KILL_EXECUTOR, [run.node], run.pid)
+            Fault(run.at, run.until, HARD_TIMEOUT, Harm.KILL_EXECUTOR, [run.node], run.pid, event.id)
             for event in self.events
             if event.publish.hangs and event.publish.hard_timeout
             for run in event.runs
         ]
+        self.faults.sort(key=lambda fault: fault.at)
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""
         groups: dict[str, list[Event]] = {}
         for event in self.events:
             if event.workload is workload:
-                key = "" if workload.limit and not workload.limit_by_key else event.publish.key
+                key = (
+                    ""
+                    if (workload.limit or workload.rate) and not workload.unique and not workload.limit_by_key
+                    else event.publish.key
+                )
                 groups.setdefault(key, []).append(event)
         return list(groups.values())

@@ -40,12 +40,12 @@ FAULTS: dict[str, Kind] = {}
 
 
 def fault(
-    track: Track, weight: float, applies: Callable[[Plan], object] = lambda _: True
+    track: Track, weight: float, applies: Callable[[Plan], object] = lambda _: True, among: dict[str, Kind] = FAULTS
 ) -> Callable[[Cause], Cause]:
     """Adds a fault to those that are drawn for the plans to which it ``applies``."""
 
     def add(cause: Cause) -> Cause:
-        FAULTS[cause.__name__] = Kind(cause, track, weight, applies)
+        among[cause.__name__] = Kind(cause, track, weight, applies)
         return cause
 
     return add

@@ -164,11 +164,16 @@ class Harm(enum.Enum):
     KILL = "kills the process of a node"
     KILL_EXECUTOR = "kills an executor"
     STOP = "stops a process gracefully"
+    RELOAD = "replaces a consumer's executors, which finish their events"
     STALL = "delays a node, for less than any timeout"
     EXPIRE = "freezes a consumer for longer than its lease"
     DISCONNECT = "ends connections, and both ends notice"
     SILENCE = "lets nothing pass, so that either end may give its connection up without the other noticing"
     REWIND = "replaces the database by a copy that lacks what was committed since the fault began"
+
+
+CRASH = "crash"
+"""The name of the fault that an event causes by ending its executor. Its ``how`` is that event."""
 
 
 class Fault(Entry):

@@ -10,6 +10,8 @@ from .workloads import WORKLOADS, Workload, add_removals, batches, tasks, vary_e
 FILE = "plan.json"
 SCHEDULED = "ticks"
 """The queue of the schedule."""
+SIMULATED = "simulated"
+"""The broker and the framework of a round of the soak ``simulation``."""
 FRAMEWORKS = ("django", "sqlalchemy", "async-sqlalchemy")
 
 
@@ -36,7 +38,12 @@ class Plan(Struct):
     """``database`` is the application's, and ``framework`` is how it uses that. ``pooled``: the nodes that connect
     through PgBouncer. Half of the rounds have ``flows`` beside their workloads. Some consumers have shared ``pools``,
     and the ``unforked`` ones import the application in each executor. Some rounds have a schedule, which is due
-    ``every`` so many seconds."""
+    ``every`` so many seconds, and some an entry of Celery's ``beat`` schedule. ``options`` are further flags of
+    consumers.
+
+    ``pause`` is the seconds between a publisher's first steps. It grows, so that a long outage does not leave a
+    backlog of minutes. ``margin`` is the seconds within which an undisturbed process has told the broker what it did,
+    or has noticed a fault. It usually takes milliseconds."""
 
     seed: int
     broker: str
@@ -52,6 +59,10 @@ class Plan(Struct):
     unforked: list[str] = []
     framework: str = "django"
     every: float | None = None
+    beat: float | None = None
+    options: dict[str, list[str]] = {}
+    pause: float = 0.1
+    margin: float = 5.0
 
     @property
     def nodes(self) -> list[str]:
@@ -60,20 +71,29 @@ class Plan(Struct):
     @property
     def shared(self) -> bool:
         """Whether the application's database is the broker. Otherwise transactions publish through the outbox."""
-        return (self.broker, self.database) == ("postgresql", "postgres")
+        return (self.broker, self.database) == ("postgresql", "postgres") or self.broker == SIMULATED
 
     @property
     def tasks(self) -> list[Workload]:
         return [workload for workload in self.workloads if workload.is_task]
 
     def is_async(self, workload: Workload) -> bool:
-        return workload.once and self.framework == "async-sqlalchemy"
+        return workload.is_async or (workload.once and self.framework == "async-sqlalchemy")
+
+    def is_apart(self, workload: Workload) -> bool:
+        """Whether the queue has executors of its own beside a shared pool."""
+        return workload.dedicated and bool(len(self.workloads) > 1 or self.flows or self.every)
+
+    def grace(self, consumer: str) -> float:
+        """Returns the seconds that running events get when this consumer is stopped."""
+        flags = self.flags(consumer)
+        return float(flags[flags.index("--grace") + 1]) if "--grace" in flags else 8.0
 
     def flags(self, consumer: str) -> list[str]:
         """Returns the options of ``process_queue`` that were drawn for this consumer."""
         pool = self.pools.get(consumer)
         size = [] if pool is None else ["--processes", str(pool.processes), "--threads", str(pool.threads)]
-        return size + ["--no-fork"] * (consumer in self.unforked)
+        return size + ["--no-fork"] * (consumer in self.unforked) + self.options.get(consumer, [])
 
 
 def draw(seed: int, broker: str, framework: str | None = None) -> Plan:

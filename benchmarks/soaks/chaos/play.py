@@ -7,6 +7,7 @@ longer, but does not change its verdict.
 import contextlib
 import fcntl
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
@@ -16,7 +17,7 @@ from benchmarks.scene import until
 from testbed.waiting import STARTING
 
 from . import checker
-from .faults import FAULTS
+from .faults import Kind
 from .history import (
     REMOVERS_LOCK,
     Answer,
@@ -34,7 +35,7 @@ from .history import (
 )
 from .plan import Plan, Step
 from .programs import FLOW_QUEUES
-from .stage import Servers, Stage, current
+from .stage import Stage, causing
 
 STUCK = 90.0
 """Seconds without progress after which the round gives up: longer than a lease and the longest reconnect backoff."""
@@ -44,14 +45,15 @@ LEAST = 4.0
 """Seconds of load in a round without faults."""
 
 
-def play(plan: Plan, servers: Servers, folder: Path) -> list[Record]:
+def play(stage: Stage, faults: Mapping[str, Kind], folder: Path) -> list[Record]:
     """Returns the history, which ends with the final ``State``."""
-    with Stage(plan, servers, folder) as stage:
+    plan = stage.plan
+    with stage:
         stage.set_up()
         for node in plan.nodes:
             stage.start(node)
         if _wait_for_load(stage):
-            _cause_faults(stage)
+            _cause_faults(stage, faults)
             _wait_for_publishers(stage)
             _wait_for_removers(stage, folder)
         for node in plan.publishers:
@@ -83,18 +85,18 @@ def _wait_for_load(stage: Stage) -> bool:
     return False
 
 
-def _cause_faults(stage: Stage) -> None:
+def _cause_faults(stage: Stage, faults: Mapping[str, Kind]) -> None:
     began = time.monotonic()
     tracks: dict[str, list[Step]] = {}
     for step in stage.plan.steps:
-        tracks.setdefault(FAULTS[step.fault].track, []).append(step)
+        tracks.setdefault(faults[step.fault].track, []).append(step)
 
     def follow(track: str) -> None:
         for step in tracks[track]:
             time.sleep(max(0.0, began + step.at - time.monotonic()))
-            current.fault = step.fault
+            causing.set(step.fault)
             with stage.processes_lock if track == "processes" else contextlib.nullcontext():
-                FAULTS[step.fault].cause(stage, Random(step.seed))
+                faults[step.fault].cause(stage, Random(step.seed))
 
     with ThreadPoolExecutor() as threads:
         list(threads.map(follow, tracks))

@@ -6,17 +6,12 @@ A fault explains something only if it hit a process that could have had this eve
 from collections.abc import Container
 
 from .events import HARD_TIMEOUT, Event, Flow, Round, Run
-from .history import Fault, Harm, Ticked
+from .history import CRASH, Fault, Harm, Ticked
 
-MARGIN = 5.0
-"""Seconds within which an undisturbed process has told the broker what it did, or has noticed a fault. It usually
-takes milliseconds."""
 RABBITMQ_WAITS = 3.0
 """Seconds for which the keys of a lost consumer wait there."""
 LAST_PUBLISHES = 2.0
 """Seconds for which a process that is stopped waits at least for what it is relaying. After that the relay dies."""
-GRACE = 8.0
-"""Seconds that running steps get when their consumer is stopped."""
 LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
 """The harms after which a consumer may go on with an event that the broker has given to another."""
 
@@ -64,10 +59,16 @@ def for_a_suspect(round: Round, event: Event, run: Run) -> list[Fault]:
     return [
         fault
         for fault in round.faults
-        if fault.harm not in (Harm.STALL, Harm.STOP)
+        if fault.harm not in (Harm.STALL, Harm.STOP, Harm.RELOAD)
         and fault.at < run.at
         and any(event.publish.at < _settled(round, node, fault.until) for node in fault.nodes)
     ]
+
+
+def for_two_pools(round: Round, earlier: Run, later: Run) -> bool:
+    """Whether a reload may have come between two runs on one node, so that they are in different pools."""
+    reloads = [fault.at for fault in round.faults if fault.harm is Harm.RELOAD and earlier.node in fault.nodes]
+    return any(at < later.at and earlier.at < _settled(round, earlier.node, at) for at in reloads)
 
 
 def interrupted_by(round: Round, run: Run, limit: float) -> float:
@@ -121,7 +122,7 @@ def for_a_repeated_tick(round: Round, tick: Ticked) -> list[Fault]:
     return [
         fault
         for fault in round.faults
-        if fault.harm is not Harm.STALL and fault.at < tick.at and due < fault.until + MARGIN
+        if fault.harm is not Harm.STALL and fault.at < tick.at and due < fault.until + round.plan.margin
     ]
 
 
@@ -133,13 +134,21 @@ def for_a_void_requeue(round: Round, event: Event) -> list[Fault]:
         fault
         for fault in round.faults
         if fault.harm in harms
-        and any(began < fault.until + MARGIN and fault.at < _settled(round, node, began) for node in fault.nodes)
+        and any(
+            began < fault.until + round.plan.margin and fault.at < _settled(round, node, began)
+            for node in fault.nodes
+        )
     ]
 
 
 def for_a_late_record(round: Round, event: Event, moment: float) -> bool:
     """Whether a consumer may have written an attempt of the event to Postroom's history only after ``moment``."""
     return bool(for_a_crash(round, event)) or any(moment < _settled(round, run.node, run.until) for run in event.runs)
+
+
+def is_caused_by_another(fault: Fault, event: Event) -> bool:
+    """Whether the fault is the end of an executor at the hands of another event."""
+    return fault.name in (CRASH, HARD_TIMEOUT) and fault.how != event.id
 
 
 def is_requeued_between(round: Round, event: Event, began: float, ended: float) -> bool:
@@ -187,7 +196,7 @@ def _voids_a_step(round: Round, fault: Fault, flow: Flow, run: Run) -> bool:
     """Whether the fault may have come between this run and its checkpoint. A stop does so only after its grace."""
     if fault.harm is Harm.STOP:
         was_running = run.at < fault.until and fault.at < _settled(round, run.node, run.until)
-        return was_running and run.node in fault.nodes and fault.until - fault.at >= GRACE
+        return was_running and run.node in fault.nodes and fault.until - fault.at >= round.plan.grace(run.node)
     return _voids(round, fault, flow, run)
 
 
@@ -196,20 +205,24 @@ def _may_duplicate_an_event(round: Round, fault: Fault, flow: Flow) -> bool:
     if _repeats_its_publish(round, fault, flow):
         return True
     harms_a_consumer = not set(fault.nodes).isdisjoint(round.plan.consumers)
-    return harms_a_consumer and fault.harm not in (Harm.STALL, Harm.STOP) and flow.publish.at < fault.until
+    return (
+        harms_a_consumer and fault.harm not in (Harm.STALL, Harm.STOP, Harm.RELOAD) and flow.publish.at < fault.until
+    )
 
 
 def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     """Whether the fault may have kept the outcome of this run from the broker."""
-    if run.node not in fault.nodes or fault.at > _settled(round, run.node, run.until):
+    if run.node not in fault.nodes or (fault.harm is Harm.KILL_EXECUTOR and run.pid != fault.pid):
+        return False
+    if fault.at > _settled(round, run.node, run.until):
         return False
     match fault.harm:
         case Harm.KILL:
             return run.at < fault.until + 1
         case Harm.KILL_EXECUTOR:  # ``Event.done`` outlives it
-            return run.pid == fault.pid and not (event.workload.batch_size and run.outcome == "done")
+            return not (event.workload.batch_size and run.outcome == "done")
         case Harm.STOP:  # its grace was over
-            return run.outcome == "killed" and run.at < fault.until and fault.at < run.until + MARGIN
+            return run.outcome == "killed" and run.at < fault.until and fault.at < run.until + round.plan.margin
         case Harm.DISCONNECT | Harm.SILENCE | Harm.EXPIRE | Harm.REWIND:
             # The run may begin after the fault, because executors get their events in lists.
             return event.publish.at < fault.until
@@ -221,7 +234,7 @@ def _repeats_a_task(round: Round, fault: Fault, event: Event) -> bool:
     docs/migrate/celery.md."""
     if fault.harm is Harm.REWIND or _repeats_its_publish(round, fault, event):
         return True
-    if fault.harm is Harm.STOP:  # it waits for a task, however long that takes
+    if fault.harm is Harm.STOP and "--grace" not in round.plan.flags(fault.nodes[0]):  # it waits for the task
         return False
     if event.workload.acks_late:
         return event.workload.reject_on_worker_lost or not _kills_only_an_executor(fault)
@@ -263,23 +276,30 @@ def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
 
 
 def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
+    if is_caused_by_another(fault, event) and not event.workload.is_task:
+        return False  # only an event that was running alone is blamed
     done = any(run.outcome == "done" and run.until < fault.at for run in event.runs)
     if fault.harm is Harm.KILL_EXECUTOR and event.publish.at < fault.until and not done:
         return True  # the executor may have started the event, and have died before the worker recorded that
-    if event.workload.is_task and fault.harm in (Harm.KILL, *LOSES_CLAIMS) and not event.runs:
-        # The broker records the start of a task before an executor gets it.
-        return event.publish.at < fault.until and not set(fault.nodes).isdisjoint(round.plan.consumers)
+    if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and not set(fault.nodes).isdisjoint(round.plan.consumers):
+        # The broker records the start of a task, or of a suspect, before an executor gets it.
+        if event.workload.is_task and all(run.outcome == "failed" for run in event.runs if run.at < fault.at):
+            return event.publish.at < fault.until
+        if not done and any(run.outcome == "killed" and run.until < fault.at for run in event.runs):
+            return True
     return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
 
 
 def _settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:
     """When the broker certainly knows what the node did at ``moment``. Faults that hold the node up put that off."""
-    deadline = moment + MARGIN
+    deadline = moment + round.plan.margin
     locks_all = "sqlite" in (round.plan.broker, round.plan.database)  # a frozen process may hold the file's lock
-    for fault in sorted(round.faults, key=lambda fault: fault.at):
+    for fault in round.faults:
+        if fault.at >= deadline:
+            break
         holds_up = node in fault.nodes or (locks_all and fault.harm in (Harm.STALL, Harm.EXPIRE))
-        if holds_up and fault.harm in harms and fault.at < deadline:
-            deadline = max(deadline, fault.until + MARGIN)
+        if holds_up and fault.harm in harms:
+            deadline = max(deadline, fault.until + round.plan.margin)
     return deadline
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from .checker import Violation
 from .events import Event, Flow, Round, Run
 from .history import Record
-from .plan import Plan
+from .plan import SIMULATED, Plan
 from .workloads import Workload
 
 SHOWN = 3
@@ -31,7 +31,7 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         *(f"  workload: {_options(each)}" for each in plan.workloads),
         f"  flows: {plan.flows}; a schedule every: {plan.every}",
     ]
-    for fault in sorted(round.faults, key=lambda fault: fault.at):
+    for fault in round.faults:
         victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
         times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
         lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims} {fault.how}")
@@ -49,6 +49,8 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
 
 def command(plan: Plan) -> str:
     """The command that plays this round again."""
+    if plan.broker == SIMULATED:
+        return f"make soak CASE=simulation SEED={plan.seed}"
     return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed} FRAMEWORK={plan.framework}"
 
 

@@ -17,7 +17,7 @@ from . import checker, faults, report
 from .history import Began, Publish, Removed, Retried, StepBegan, Ticked
 from .plan import Plan, draw
 from .play import play
-from .stage import Servers
+from .stage import Servers, Stage
 
 SECONDS = 300.0
 MOST_FAILURES = 10
@@ -78,7 +78,7 @@ def _round(plan: Plan, servers: Servers, counts: Counter[str]) -> list[str]:
     folder = Path(tempfile.mkdtemp(prefix=f"postroom-chaos-{plan.seed}-"))
     counts["rounds"] += 1
     try:
-        records = play(plan, servers, folder)
+        records = play(Stage(plan, servers, folder), faults.FAULTS, folder)
     except Exception:  # noqa: BLE001 - it is reported, and counts as a failure
         traceback.print_exc()
         progress(f"FAILED: seed {plan.seed} could not be played. Logs: {folder}. Repeat: {report.command(plan)}")

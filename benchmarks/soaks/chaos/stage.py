@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -35,8 +36,8 @@ APP = "benchmarks.soaks.chaos.app"
 OBSERVER = "observer"
 
 S = TypeVar("S", bound=DatabaseServer)
-current = threading.local()
-"""``current.fault`` is the name of the fault that this thread causes."""
+causing: ContextVar[str] = ContextVar("causing", default="end")
+"""The name of the fault that this thread causes."""
 
 
 class Servers(ExitStack):
@@ -152,7 +153,7 @@ class Stage(ExitStack):
         """Records that a fault does this harm while the block runs."""
         began = time.monotonic()
         yield
-        self.history.write(Fault(began, time.monotonic(), getattr(current, "fault", "end"), harm, nodes, pid, how))
+        self.history.write(Fault(began, time.monotonic(), causing.get(), harm, nodes, pid, how))
 
     # Processes
 

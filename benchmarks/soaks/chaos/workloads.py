@@ -2,12 +2,19 @@
 
 from collections.abc import Callable
 from random import Random
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from postroom import RetryRule
+
 CELERY_PROCESSES = 2
 """Celery's ``worker_concurrency``, which applies to a consumer without a shared pool."""
+
+
+class PlannedError(Exception):
+    """The failure that a job or a step asks for."""
 
 
 class Workload(Struct, kw_only=True, omit_defaults=True):
@@ -15,8 +22,12 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
 
     # The options of Queue and assign_queue. Order, limits and uniqueness refer to the key of an event.
     max_attempts: int = 3
+    max_crashes: int = 3
+    backoff: float = 0.3
+    has_retry_rule: bool = False  # a planned failure has another backoff
     ordered: bool = False
     limit: int | None = None
+    rate: int | None = None  # events a second
     limit_by_key: bool = False
     unique: bool = False
     once: bool = False
@@ -27,7 +38,12 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     processes: int | None = 1
     prefetch: int | None = None
     recycle_events: int | None = None
+    recycle_memory: int | None = None
+    timeout: float = 30.0
+    dedicated: bool = False
     batch_size: int | None = None  # its worker is a BatchWorker, which says which events are done
+    batch_seconds: float = 0.1
+    is_async: bool = False
     is_job: bool = False  # it is declared with ``@job``, and published with ``enqueue``
     is_shared: bool = False  # two jobs share its queue
 
@@ -41,7 +57,8 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     work: tuple[float, ...] = (0.0, 0.01, 0.05, 0.3)
 
     # Probabilities. ``bulks``: that a step begins with a ``queue_json_publish_many``. ``timed``: that an event has
-    # time limits of its own. ``hanging``: that it has a short one, and never ends by itself.
+    # time limits of its own. ``hanging``: that it has a short one, and never ends by itself. ``crashing``: that it
+    # ends its executor.
     bulks: float = 0.0
     transactions: float = 0.0
     delayed: float = 0.0
@@ -50,6 +67,7 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     cancelled: float = 0.0
     timed: float = 0.0
     hanging: float = 0.0
+    crashing: float = 0.0
 
     # Whether the operator retries dead letters with ``postroom search --retry``, or with ``postroom dead requeue``.
     retries_by_search: bool = False
@@ -62,6 +80,42 @@ class Workload(Struct, kw_only=True, omit_defaults=True):
     def is_task(self) -> bool:
         """Whether its events are calls of a Celery task."""
         return self.queue.startswith("celery.")
+
+    @property
+    def queue_options(self) -> dict[str, Any]:
+        """The options of ``Queue``, which ``@job`` takes too."""
+        return {
+            "max_attempts": self.max_attempts,
+            "max_crashes": self.max_crashes,
+            "backoff": self.backoff,
+            "order_by": "key" if self.ordered else None,
+            "limit": self.limit,
+            "rate": self.rate and f"{self.rate}/s",
+            "limit_by": "key" if self.limit_by_key else None,
+            "unique_by": "key" if self.unique else None,
+            "search_by": ("order", "customer") if self.search_by else (),
+            "keep_details": self.keep_details,
+        }
+
+    @property
+    def worker_options(self) -> dict[str, Any]:
+        """The options of ``assign_queue``, which ``@job`` takes too, except those of batches."""
+        options = {
+            "timeout": self.timeout,
+            "processes": self.processes,
+            "dedicated": self.dedicated,
+            "recycle_events": self.recycle_events,
+            "recycle_memory": self.recycle_memory,
+            "retry_rules": {PlannedError: RetryRule(backoff=1.0)} if self.has_retry_rule else {},
+        }
+        if self.batch_size:
+            return options | {"batch_size": self.batch_size, "batch_seconds": self.batch_seconds}
+        return options | {
+            "concurrency": self.concurrency,
+            "prefetch": self.prefetch,
+            "once": self.once,
+            "keep_results": 3600 if self.keep_results else None,
+        }
 
     @property
     def declared(self) -> int | None:

@@ -7,10 +7,9 @@ from celery import Celery, Task
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import OperationalError
 
-from benchmarks.soaks.chaos.workloads import CELERY_PROCESSES
+from benchmarks.soaks.chaos.workloads import CELERY_PROCESSES, PlannedError
 
 from .queues import PLAN, Job
-from .recording import PlannedError
 from .workers import recording, work
 
 app = Celery("chaos", broker="postroom://")
@@ -39,6 +38,14 @@ for workload in PLAN.tasks:
         max_retries=workload.max_attempts - 1,
         default_retry_delay=0.3,
     )(run)
+
+if PLAN.beat:
+
+    @app.task(name="beat", queue="early")
+    def beat() -> None:
+        """Only takes its turn in the pool."""
+
+    app.conf.beat_schedule = {"beat": {"task": "beat", "schedule": PLAN.beat}}
 
 
 def call(queue: str, job: Job, options: dict[str, Any]) -> None:

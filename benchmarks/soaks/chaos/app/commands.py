@@ -10,8 +10,8 @@ from benchmarks.soaks.chaos.history import Letter, order_of
 from .database import database
 
 
-class CommandFailedError(Exception):
-    """It has printed why, or its message says so."""
+class CommandFailedError(SystemExit):
+    """It has printed why, or its message says so. Unless it is caught, it ends the process with status 1."""
 
     def __init__(self, message: str, output: str = "") -> None:
         super().__init__(message)

@@ -4,6 +4,8 @@ from .queues import PLAN
 
 if PLAN.framework == "django":
     from . import on_django as database
+elif PLAN.framework == "simulated":
+    from . import on_simulation as database
 else:
     from . import on_sqlalchemy as database
 

@@ -26,11 +26,12 @@ from benchmarks.soaks.chaos.programs import (
     Step,
     steps_of,
 )
+from benchmarks.soaks.chaos.workloads import PlannedError
 from postroom import AsyncRun, Bury, EventCancelled, Queue, Run, StepFailed, flow
 
 from .database import database
-from .queues import NODE, PLAN, repaired
-from .recording import PlannedError, recording_the_end
+from .queues import PLAN, node, repaired
+from .recording import recording_the_end
 
 NOTIFICATION = "go"
 """All waits use this name, so a notification that is stored twice would end two of them."""
@@ -167,7 +168,7 @@ async def write_effect_async(task: Task) -> str:
 def _running(task: Task) -> Iterator[str]:
     """Records a run of the step, yields its id, and then causes the step's trouble."""
     run = secrets.token_hex(6)
-    write(StepBegan(time.monotonic(), task.step, run, NODE, os.getpid()))
+    write(StepBegan(time.monotonic(), task.step, run, node(), os.getpid()))
     with recording_the_end(run):
         yield run
         if task.trouble == "buries" and not repaired(task.step.flow).exists():

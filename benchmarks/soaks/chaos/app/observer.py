@@ -8,6 +8,7 @@ import msgspec
 
 from benchmarks.apps.record import folder
 from benchmarks.soaks.chaos.history import ADA, History, Publish, State
+from benchmarks.soaks.chaos.plan import SIMULATED
 from postroom import event_status, list_flows, queue_figures
 from postroom.errors import PostroomError
 from postroom.history.store import store_of
@@ -21,7 +22,7 @@ from .queues import PLAN, WORKLOADS
 
 UNFINISHED = ("running", "waiting", "sleeping")
 QUEUES_OF_FLOWS = [name + suffix for name in FLOWS for suffix in ("", ".steps", ".signals")]
-SEARCHES = 5
+SEARCHES = 1 if PLAN.broker == SIMULATED else 5
 """How many dead letters, and how many other events, are searched for in the end."""
 
 history = History(folder())

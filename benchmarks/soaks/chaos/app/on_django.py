@@ -9,7 +9,7 @@ from django.db import Error, connection, transaction
 
 from benchmarks.soaks.chaos.history import Trouble, write
 
-from .queues import NODE, PLAN
+from .queues import PLAN, node
 
 if not apps.ready:
     django.setup()
@@ -54,7 +54,7 @@ def add_effect(run: str, event: str) -> None:
 
 def check_session(event: str) -> None:
     """Leaves a setting in the session, and reports one that an earlier event has left."""
-    if connection.vendor != "postgresql" or connection.settings_dict["CONN_MAX_AGE"] or NODE in PLAN.pooled:
+    if connection.vendor != "postgresql" or connection.settings_dict["CONN_MAX_AGE"] or node() in PLAN.pooled:
         return
     if rows("SELECT current_setting('lock_timeout'), set_config('lock_timeout', '1h', false)")[0][0] == "1h":
-        write(Trouble(time.monotonic(), NODE, f"gave {event} the session of an earlier event"))
+        write(Trouble(time.monotonic(), node(), f"gave {event} the session of an earlier event"))

@@ -19,7 +19,7 @@ import postroom
 import postroom.sqlalchemy
 from postroom.cli.main import main
 
-from .queues import NODE, PLAN
+from .queues import PLAN, node
 
 __all__ = ["Error"]
 
@@ -48,7 +48,7 @@ def _engine(create: Any, driver: str) -> Any:
         _set_up_sqlite(getattr(its, "sync_engine", its))
         return its
     url = URL.create(driver, given["USER"], given.get("PASSWORD"), given["HOST"], int(given["PORT"]), given["NAME"])
-    return create(url, pool_pre_ping=True, connect_args={"prepare_threshold": None} if NODE in PLAN.pooled else {})
+    return create(url, pool_pre_ping=True, connect_args={"prepare_threshold": None} if node() in PLAN.pooled else {})
 
 
 def _set_up_sqlite(engine: Engine) -> None:
@@ -71,11 +71,11 @@ _open = threading.local()
 
 postroom.configure(broker=os.environ["POSTROOM_BROKER"] or "database", publish_timeout=30)
 if PLAN.framework == "async-sqlalchemy":
-    _on_postgres = "postgresql+psycopg" if NODE in PLAN.pooled else "postgresql+asyncpg"
+    _on_postgres = "postgresql+psycopg" if node() in PLAN.pooled else "postgresql+asyncpg"
     async_engine = _engine(create_async_engine, "sqlite+aiosqlite" if PLAN.database == "sqlite" else _on_postgres)
     AsyncSession = async_sessionmaker(async_engine)
     # Behind PgBouncer, a blocking engine needs its ``connect_args``.
-    _is_only_async = NODE in PLAN.consumers and NODE not in PLAN.pooled
+    _is_only_async = node() in PLAN.consumers and node() not in PLAN.pooled
     postroom.sqlalchemy.bind(AsyncSession, None if _is_only_async else Session)
 else:
     _is_only_async = False

@@ -42,14 +42,12 @@ from postroom.errors import JobFailed, NotPublished, PostroomError, ResultTimeou
 
 from .database import database
 from .flows import NOTIFICATION, Program
-from .queues import NODE, PLAN, QUEUES, Job
+from .queues import PLAN, QUEUES, Job, node
 from .workers import JOBS
 
 if PLAN.tasks:
     from . import celery_tasks
 
-PAUSE = 0.1
-"""Seconds between the first steps. The pause grows, so that a long outage does not leave a backlog of minutes."""
 BULK = 100
 MOST_BULKS = 10
 MOST_REQUEUES = 4
@@ -60,16 +58,18 @@ LONG_LIMITS = ({"timeout": 120.0}, {"hard_timeout": 120.0}, {"timeout": 120.0, "
 """Time limits that no event reaches, even during the longest freeze."""
 SHORT_LIMITS = ({"timeout": 1.0}, {"timeout": 1.0}, {"hard_timeout": 1.0}, {"timeout": 1.0, "hard_timeout": 1.5})
 MOST_HANGING = 3
+MOST_CRASHING = 4
 HAS_ASYNC_SESSIONS = PLAN.framework == "async-sqlalchemy"
 
 Send = Callable[[str], None]
 """Records and publishes something under the given id."""
 
-chance = Random(f"{PLAN.seed} {NODE}")
+chance = Random(f"{PLAN.seed} {node()}")
 runner = asyncio.Runner()
 """It has one event loop for all steps, which it creates when it is first used."""
 bulks = itertools.count()
 hung = itertools.count()
+crashed = itertools.count()
 requeues: dict[bool, list[subprocess.Popen[bytes]]] = {False: [], True: []}
 """The processes that have requeued events, and those that have requeued flows."""
 removers: list[subprocess.Popen[bytes]] = []
@@ -97,7 +97,7 @@ def main() -> None:
             print(f"{time.monotonic():.3f} {error!r}", file=sys.stderr)
             database.close()
         steps += 1
-        time.sleep(chance.uniform(0, 2 * PAUSE * len(PLAN.publishers)) * (1 + steps / 100))
+        time.sleep(chance.uniform(0, 2 * PLAN.pause * len(PLAN.publishers)) * (1 + steps / 100))
     for each in itertools.chain(removers, *requeues.values()):
         each.wait()
     if HAS_ASYNC_SESSIONS and any(workload.awaited for workload in PLAN.workloads):
@@ -120,7 +120,7 @@ def step(workload: Workload) -> None:
         cancel(workload.queue, events[-1])
     if results and chance.random() < 0.3:
         await_result(*chance.choice(results), workload.awaited)
-    if chance.random() < workload.failing:
+    if chance.random() < workload.failing + workload.crashing:
         requeue(workload.queue)
     if workload.removals and chance.random() < 0.3:
         remove(workload.queue)
@@ -131,7 +131,7 @@ def await_result(job: Any, event: str, is_async: bool) -> None:
     with contextlib.suppress(JobFailed, ResultTimeout):
         returned = runner.run(job.aresult(event, timeout=0.3)) if is_async else job.result(event, timeout=0.3)
         if returned != result_of(event):
-            write(Trouble(time.monotonic(), NODE, f"got the result {returned!r} for {event}"))
+            write(Trouble(time.monotonic(), node(), f"got the result {returned!r} for {event}"))
 
 
 def step_of_flows(load: FlowLoad) -> None:
@@ -167,7 +167,7 @@ def send_some(send: Send, count: int, transactions: float, ids: Iterator[str] = 
     """Returns the ids that were committed. ``transactions`` is the probability that they are sent in one."""
     if chance.random() < transactions:
         return publish_in_transaction(send, count, ids)
-    if transactions and PLAN.framework != "django" and chance.random() < 0.3:
+    if transactions and PLAN.framework.endswith("sqlalchemy") and chance.random() < 0.3:
         return [publish_beside_a_read(send, ids) for _ in range(count)]
     return [publish_at_once(send, ids) for _ in range(count)]
 
@@ -185,7 +185,7 @@ def record_bulk(queue: str, messages: Sequence[Any]) -> Iterator[None]:
     """``queue_json_publish_many`` chooses the ids itself, and only middleware sees them before they are sent."""
     events = [message.id for message in messages if "bulk" in message.headers]
     for event in events:
-        write(Publish(time.monotonic(), event, NODE, queue, key="0"))
+        write(Publish(time.monotonic(), event, node(), queue, key="0"))
     yield
     answer(events, "committed")
 
@@ -321,19 +321,24 @@ def draw_event(workload: Workload, event: str, transaction: bool) -> tuple[Job, 
     if hangs := chance.random() < workload.hanging and next(hung) < MOST_HANGING:
         limits = chance.choice(SHORT_LIMITS)
         job.work, job.stubborn = 3600.0, "hard_timeout" in limits
+    job.crashes = bool(workload.crashing) and chance.random() < workload.crashing and next(crashed) < MOST_CRASHING
     options = {"delay": delay, "urgent": urgent, **limits}
     facts = {"transaction": transaction, "hangs": hangs, "has_order": True, "customer": job.customer}
-    write(Publish(time.monotonic(), event, NODE, workload.queue, job.key, **facts, **options))
+    write(Publish(time.monotonic(), event, node(), workload.queue, job.key, **facts, **options))
     return job, {"event_id": event, **options}
 
 
 def start_flow(queue: str, operations: list[Operation], event: str) -> None:
-    write(Publish(time.monotonic(), event, NODE, queue, transaction=database.in_transaction(), operations=operations))
+    write(
+        Publish(time.monotonic(), event, node(), queue, transaction=database.in_transaction(), operations=operations)
+    )
     queue_json_publish(queue, Program(event, operations), event_id=event)
 
 
 def notify(queue: str, flow: str, value: str, event: str) -> None:
-    write(Publish(time.monotonic(), event, NODE, queue, value, transaction=database.in_transaction(), notifies=flow))
+    write(
+        Publish(time.monotonic(), event, node(), queue, value, transaction=database.in_transaction(), notifies=flow)
+    )
     notify_flow(queue, flow, NOTIFICATION, value, event_id=value)
 
 

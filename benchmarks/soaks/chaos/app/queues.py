@@ -3,7 +3,6 @@
 import os
 import time
 from pathlib import Path
-from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -11,17 +10,15 @@ from msgspec import Struct
 import postroom
 from benchmarks.apps.record import folder
 from benchmarks.soaks.chaos import history, plan
-from benchmarks.soaks.chaos.workloads import Workload
 from postroom import Queue
 
-NODE = os.environ["CHAOS_NODE"]
 PLAN = msgspec.json.decode((folder() / plan.FILE).read_bytes(), type=plan.Plan)
 
 
 class Job(Struct):
     """It takes ``work`` seconds. Until it is requeued, ``failures`` attempts fail, or it ``buries`` itself. If it is
-    ``stubborn``, it ignores its soft time limit. The operator searches for its ``order``, and removes the events
-    of a ``customer``."""
+    ``stubborn``, it ignores its soft time limit. If it ``crashes``, it ends its executor each time. The operator
+    searches for its ``order``, and removes the events of a ``customer``."""
 
     key: str
     work: float
@@ -30,6 +27,12 @@ class Job(Struct):
     stubborn: bool = False
     order: str = ""
     customer: str = ""
+    crashes: bool = False
+
+
+def node() -> str:
+    """Returns the role of this process. It is no constant, because simulated processes share their modules."""
+    return os.environ["CHAOS_NODE"]
 
 
 def repaired(event: str) -> Path:
@@ -37,25 +40,11 @@ def repaired(event: str) -> Path:
     return folder() / f"repaired-{event}"
 
 
-def options_of(workload: Workload) -> dict[str, Any]:
-    """Returns the options of ``Queue``, which ``@job`` takes too."""
-    return {
-        "max_attempts": workload.max_attempts,
-        "backoff": 0.3,
-        "order_by": "key" if workload.ordered else None,
-        "limit": workload.limit,
-        "limit_by": "key" if workload.limit_by_key else None,
-        "unique_by": "key" if workload.unique else None,
-        "search_by": ("order", "customer") if workload.search_by else (),
-        "keep_details": workload.keep_details,
-    }
-
-
 WORKLOADS = {workload.queue: workload for workload in PLAN.workloads}
 QUEUES = {
-    name: Queue(name, Job, **options_of(workload))
+    name: Queue(name, Job, **workload.queue_options)
     for name, workload in WORKLOADS.items()
     if not (workload.is_job or workload.is_task)  # these declare their own
 }
 
-history.write(history.Started(time.monotonic(), NODE, str(Path(postroom.__file__).parent)))
+history.write(history.Started(time.monotonic(), node(), str(Path(postroom.__file__).parent)))

@@ -8,10 +8,6 @@ from benchmarks.soaks.chaos.history import Ended, write
 from postroom import Bury, Retry, TimeLimitReached
 
 
-class PlannedError(Exception):
-    """The failure that a job or a step asks for."""
-
-
 @contextlib.contextmanager
 def recording_the_end(
     run: str, was_called: Callable[[], bool] = lambda: True, is_attempt: bool = True

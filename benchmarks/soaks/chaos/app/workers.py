@@ -10,9 +10,10 @@ from contextvars import ContextVar
 from typing import Any
 
 import postroom
-from benchmarks.soaks.chaos.history import Alive, Began, Ticked, Trouble, result_of, write
+from benchmarks.apps.record import folder
+from benchmarks.soaks.chaos.history import CRASH, Alive, Began, Fault, Harm, Ticked, Trouble, result_of, write
 from benchmarks.soaks.chaos.plan import SCHEDULED
-from benchmarks.soaks.chaos.workloads import Workload
+from benchmarks.soaks.chaos.workloads import PlannedError, Workload
 from postroom import (
     BatchWorker,
     Bury,
@@ -30,8 +31,11 @@ from postroom import (
 
 from . import flows  # noqa: F401 - it declares the flows
 from .database import database
-from .queues import NODE, PLAN, QUEUES, WORKLOADS, Job, options_of, repaired
-from .recording import PlannedError, recording_the_end
+from .queues import PLAN, QUEUES, WORKLOADS, Job, node, repaired
+from .recording import recording_the_end
+
+MOST_CRASHES = 30
+"""After so many crashes an event succeeds, so that a round ends even if Postroom never counts them."""
 
 running: ContextVar[Began] = ContextVar("running")
 called: ContextVar[bool] = ContextVar("called", default=False)
@@ -47,7 +51,7 @@ if PLAN.framework == "async-sqlalchemy":
     async def at_home(queue: str, events: tuple[Event, ...]) -> AsyncIterator[None]:
         """Surrounds plain and async workers alike, and reports a lifespan of another process or loop."""
         if home.state != (os.getpid(), asyncio.get_running_loop()):
-            write(Trouble(time.monotonic(), NODE, f"ran {events[0].id} outside its lifespan"))
+            write(Trouble(time.monotonic(), node(), f"ran {events[0].id} outside its lifespan"))
         yield
 
 
@@ -65,7 +69,7 @@ def recorded(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def recording(event: str, attempt: int) -> Iterator[None]:
-    running.set(began := Began(time.monotonic(), event, secrets.token_hex(6), NODE, os.getpid(), attempt))
+    running.set(began := Began(time.monotonic(), event, secrets.token_hex(6), node(), os.getpid(), attempt))
     write(began)
     with recording_the_end(began.run, called.get):
         yield
@@ -85,11 +89,12 @@ def work(job: Job) -> str:
 
 
 async def work_async(job: Job) -> str:
-    """Runs the events of queues that are ``once=True`` in an async round. Their jobs are short, and never hang."""
     called.set(True)
-    began = running.get()
-    await asyncio.sleep(job.work)
-    write(Alive(time.monotonic(), began.run))
+    began, end = running.get(), time.monotonic() + job.work
+    while (left := end - time.monotonic()) > 0:
+        with contextlib.suppress(asyncio.CancelledError) if job.stubborn else contextlib.nullcontext():
+            await asyncio.sleep(min(left, 0.1))
+        write(Alive(time.monotonic(), began.run))
     event = fail_as_planned(job, began)
     await database.add_effect_async(began.run, event)
     return result_of(event)
@@ -106,7 +111,7 @@ class BatchWork(BatchWorker[Job]):
     def consume_batch(self, jobs: list[Job]) -> None:
         for job, event in zip(jobs, current_events(), strict=True):
             run = secrets.token_hex(6)
-            write(began := Began(time.monotonic(), event.id, run, NODE, os.getpid(), event.attempt))
+            write(began := Began(time.monotonic(), event.id, run, node(), os.getpid(), event.attempt))
             with recording_the_end(run, is_attempt=len(jobs) == 1):
                 time.sleep(job.work)
                 write(Alive(time.monotonic(), run))
@@ -117,11 +122,22 @@ class BatchWork(BatchWorker[Job]):
 def fail_as_planned(job: Job, began: Began) -> str:
     """Returns the event's id if this attempt is to succeed."""
     if not repaired(began.event).exists():
+        if job.crashes and count_crash(began.event) <= MOST_CRASHES:
+            write(Alive(now := time.monotonic(), began.run))
+            write(Fault(now, now, CRASH, Harm.KILL_EXECUTOR, [node()], os.getpid(), began.event))
+            os._exit(70)
         if job.buries:
             raise Bury("as planned")
         if began.attempt <= job.failures:
             raise PlannedError(f"attempt {began.attempt}")
     return began.event
+
+
+def count_crash(event: str) -> int:
+    """Returns the number of this crash of the event."""
+    with (folder() / f"crashes-{event}").open("ab") as file:
+        file.write(b".")
+        return file.tell()
 
 
 if PLAN.every:
@@ -134,8 +150,8 @@ if PLAN.every:
 def declare_jobs(workload: Workload, **options: Any) -> list[Any]:
     """Returns one job with a queue of its own, or two that share one."""
     if not workload.is_shared:
-        return [postroom.job(workload.queue, **options_of(workload), **options)(function_for(workload, 0))]
-    queue = Queue(workload.queue, **options_of(workload))
+        return [postroom.job(workload.queue, **workload.queue_options, **options)(function_for(workload, 0))]
+    queue = Queue(workload.queue, **workload.queue_options)
     return [
         postroom.job(f"{workload.queue}-{number}", queue=queue, **options)(function_for(workload, number))
         for number in range(2)
@@ -147,7 +163,7 @@ def function_for(workload: Workload, own: int) -> Any:
 
     def check(number: int) -> None:
         if number != own:
-            write(Trouble(time.monotonic(), NODE, f"job {own} ran {current_event().id}, a call of job {number}"))
+            write(Trouble(time.monotonic(), node(), f"job {own} ran {current_event().id}, a call of job {number}"))
 
     def call(job: Job, key: str, order: str, customer: str = "", number: int = 0) -> str:
         check(number)
@@ -162,18 +178,9 @@ def function_for(workload: Workload, own: int) -> Any:
 
 JOBS = {}
 for workload in PLAN.workloads:
-    options: dict[str, Any] = {
-        "concurrency": workload.concurrency,
-        "processes": workload.processes,
-        "prefetch": workload.prefetch,
-        "recycle_events": workload.recycle_events,
-        "once": workload.once,
-        "keep_results": 3600 if workload.keep_results else None,
-    }
+    options = workload.worker_options
     if workload.batch_size:
-        assign_queue(
-            QUEUES[workload.queue], processes=workload.processes, batch_size=workload.batch_size, batch_seconds=0.1
-        )(BatchWork)
+        assign_queue(QUEUES[workload.queue], **options)(BatchWork)
     elif workload.is_job:
         JOBS[workload.queue] = declare_jobs(workload, **options)
     elif not workload.is_task:
