@@ -15,7 +15,7 @@ TESTS ?=
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-python test-brokers test-postgres check bench soak docs clean
+.PHONY: run test test-all test-python test-brokers test-postgres mutants check bench soak docs clean
 
 run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
@@ -48,6 +48,10 @@ test-postgres: .venv/.made ## the PostgreSQL tests on each version that is insta
 	    $$programs/postgres --version && \
 	    POSTROOM_TEST_POSTGRES=$$programs $(PYTEST) -m 'postgres and not slow' || failed=1; \
 	done; test -z "$$failed"
+
+mutants: .venv/.made ## applies small faults one by one, each of which a test must catch [CASE=name]
+	@testbed/install_broker.sh
+	@$(PYTHON) -m tests.mutants $(CASE)
 
 check: .venv/.made ## style, types and layers
 	@.venv/bin/ruff check --quiet .

@@ -10,7 +10,16 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 TESTS = ROOT / "tests"
 
-WITHOUT_A_PACKAGE = {".", "benchmarks", "brokers/conformance", "django_projects", "docs", "examples", "testbed"}
+WITHOUT_A_PACKAGE = {
+    ".",
+    "benchmarks",
+    "brokers/conformance",
+    "django_projects",
+    "docs",
+    "examples",
+    "mutants",
+    "testbed",
+}
 """The folders of ``tests`` that test something other than one package of Postroom."""
 
 

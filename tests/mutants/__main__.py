@@ -1,0 +1,68 @@
+"""``python -m tests.mutants [NAME …] [--tests ARGUMENT …]``: applies each mutant to a copy of the project, and runs the
+test that must catch it. It ends with a line of JSON, and with status 1 unless all were caught."""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from . import ROOT, Mutant, load
+
+CAUGHT = "caught"
+
+
+def main() -> int:
+    mutants = {mutant.name: mutant for mutant in load()}
+    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the mutants; all by default")
+    parser.add_argument("--tests", nargs=argparse.REMAINDER, help="arguments of pytest, in the place of caught_by")
+    args = parser.parse_args()
+    if unknown := set(args.names) - mutants.keys():
+        parser.error(f"there is no mutant {min(unknown)}")
+    verdicts = {}
+    with tempfile.TemporaryDirectory(prefix="postroom-mutants-") as folder:
+        copy = Path(shutil.copytree(ROOT, Path(folder, "project"), ignore=shutil.ignore_patterns(".*")))
+        for name in args.names or mutants:
+            verdicts[name], evidence = _try(mutants[name], copy, args.tests or [mutants[name].caught_by])
+            print(f"{name}: {verdicts[name]}\n{evidence}", file=sys.stderr, flush=True)
+    others = {name: verdict for name, verdict in verdicts.items() if verdict != CAUGHT}
+    print(json.dumps({"mutants": len(verdicts), "caught": len(verdicts) - len(others), "not_caught": others}))
+    return int(bool(others))
+
+
+def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
+    """Returns the verdict, and the lines in which pytest says what has failed."""
+    mutated = mutant.sources(copy)
+    originals = {path: path.read_text() for path in mutated}
+    for path, text in mutated.items():
+        path.write_text(text)
+    try:
+        ended = subprocess.run(
+            [sys.executable, "-m", "pytest", "-x", "-m", "not slow", "--tb=short", "--show-capture=no", *tests],
+            cwd=copy,
+            env=os.environ | {"PYTHONPATH": str(copy / "src"), "CI": "true"},
+            capture_output=True,
+            text=True,
+        )
+    finally:
+        for path, text in originals.items():
+            path.write_text(text)
+    lines = ended.stdout.splitlines()
+    failed, errors = ([line for line in lines if line.startswith(start)] for start in ("FAILED ", "E  "))
+    evidence = "\n".join(f"    {line[:200]}" for line in [*failed, *errors[:2]] or lines[-1:])
+    if ended.returncode == 0:
+        return "survived", evidence
+    if not failed:
+        return "its tests could not run", evidence + ended.stderr
+    if any(re.search(r"not within [\d.]+ s", line) for line in errors):
+        return "only a wait gave up", evidence
+    return CAUGHT, evidence
+
+
+if __name__ == "__main__":
+    sys.exit(main())
