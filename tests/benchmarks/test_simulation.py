@@ -45,6 +45,7 @@ NOT_DRAWN = {
 EXCLUSIVE = [
     *(("order_by", other) for other in ("limit", "rate", "limit_by", "unique_by")),
     ("unique_by", "limit_by"),
+    ("unique_by", "once"),
 ]
 """The pairs of options that Postroom refuses."""
 

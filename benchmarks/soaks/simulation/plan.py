@@ -51,7 +51,7 @@ def _vary(workload: Workload, chance: Random) -> None:
         return
     if workload.unique:
         workload.limit = chance.choice((None, None, 2))
-        workload.once, workload.keep_results = chance.random() < 0.2, chance.random() < 0.3
+        workload.keep_results = chance.random() < 0.3
     workload.is_async = not workload.once and chance.random() < 0.3
     if not workload.ordered and not workload.bulks and chance.random() < 0.2:
         workload.rate = chance.choice((5, 20))
