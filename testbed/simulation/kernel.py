@@ -114,10 +114,14 @@ class Thread(greenlet):
         if loop is None:
             self.kernel.hub.switch()
             return
+        if (task := asyncio.current_task(loop)) is not None:
+            asyncio._leave_task(loop, task)
         asyncio._set_running_loop(None)
         self.kernel.hub.switch()
         asyncio._set_running_loop(loop)
         sys.set_asyncgen_hooks(*hooks)
+        if task is not None:
+            asyncio._enter_task(loop, task)
 
     def step(self, name: str) -> None:
         """Marks a point at which the process acts on the world. Other threads may run first, or a fault strike."""
