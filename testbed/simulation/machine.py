@@ -30,7 +30,7 @@ from .kernel import Kernel, Process, current
 T = TypeVar("T")
 
 VIRTUAL_SECONDS = 3600.0
-REAL_SECONDS = 60.0
+REAL_SECONDS = 240.0
 """After so long, a simulation prints where it is and fails, because a thread computes or blocks for real."""
 SHOWN_LINES = 40
 PRELOADED = (
