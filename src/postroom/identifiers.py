@@ -1,6 +1,7 @@
 """Finds the identifiers in an error's message, so that errors which differ only in them can form one group."""
 
 import re
+from functools import cache
 from http import HTTPStatus
 from typing import Final
 
@@ -18,8 +19,7 @@ _NAME: Final = rf"""
 _THING: Final = r"""
     (?:account|article|bucket|channel|coupon|invoice|order|organi[sz]ation|page|post|product|project|repository|room
       |sku|team|workspace)"""
-_PART: Final = re.compile(
-    rf"""
+_PART: Final = rf"""(?ix)
     (?P<code>
         # A code with a label: "status 503", "[Errno 28]", "'code': 'card_declined'".
         ['"]?{_LABEL}['"]?(?:\ is|\ was|\ of)?[\ :=(]+
@@ -46,11 +46,8 @@ _PART: Final = re.compile(
       | \b{_THING}\ (?=\d|(?-i:[A-Z][A-Z\d]{{3}})|\S+\ (?:(?:was\ )?not\ found|does\ not\ exist|already\ exists))
       ){_NAME}
     | (?P<word>{_WORD})
-    """,
-    re.VERBOSE | re.IGNORECASE,
-)
-_IDENTIFIER: Final = re.compile(
-    r"""
+"""
+_IDENTIFIER: Final = r"""(?x)
     [\d@\#\\] | /.*[/.]                                                         # 17, AB12x, an address, a path
     | \.(?:csv|docx?|gif|gz|html|jpe?g|json|pdf|png|svg|txt|webp|xlsx?|xml|zip)$
     | ^[a-z_]+_[A-Za-z]*[A-Z]                                                   # cus_NffrFeUf
@@ -58,9 +55,7 @@ _IDENTIFIER: Final = re.compile(
     # A slug, but not a compound such as read-only, or a code such as auth/wrong-password.
     | ^(?!(?i:non?|not|re|e|x|content|invalid|missing|too)-)\w+(?:-+\w+)+$
       (?<!-only)(?<!-found)(?<!-denied)(?<!-failed)(?<!-in)(?<!-out)(?<!-up)(?<!-service)(?<!-server)(?<!-api)
-    """,
-    re.VERBOSE,
-)
+"""
 
 
 def without_identifiers(message: str, placeholder: str) -> str:
@@ -68,13 +63,19 @@ def without_identifiers(message: str, placeholder: str) -> str:
     Status codes and error codes stay. The caller limits the message's length."""
 
     def replace(part: re.Match[str]) -> str:
-        if part["code"] or (part["word"] and not _IDENTIFIER.search(part["word"])):
+        if part["code"] or (part["word"] and not _compiled(_IDENTIFIER).search(part["word"])):
             return part[0]
         return f"{part['site']}{part['host']}/{placeholder}" if part["site"] else (part["label"] or "") + placeholder
 
-    return _PART.sub(replace, message)
+    return _compiled(_PART).sub(replace, message)
 
 
 def codes_in(message: str) -> list[str]:
     """Returns the status codes, error codes and names of columns or attributes in the message, with their labels."""
-    return [part["code"] for part in _PART.finditer(message) if part["code"]]
+    return [part["code"] for part in _compiled(_PART).finditer(message) if part["code"]]
+
+
+@cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    """Compiles a pattern at its first use. Every process imports this module, and few of them need it."""
+    return re.compile(pattern)
