@@ -16,6 +16,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, func, insert, select, text
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
 from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.pool import AsyncAdaptedQueuePool
 from sqlalchemy.util import await_only
 
 from postroom import (
@@ -271,7 +272,7 @@ def test_events_reach_the_outbox_with_the_real_commit(app: Ledger, monkeypatch: 
 
 @pytest.mark.parametrize("app", DRIVERS[1:4:2], indirect=True)
 def test_many_tasks_share_a_small_pool_and_a_cancelled_one_returns_its_connection(app: Ledger) -> None:
-    app.bind(pool_size=2, max_overflow=0)
+    app.bind(poolclass=AsyncAdaptedQueuePool, pool_size=2, max_overflow=0)
     database = runtime.current().database
     bridge, inbox = database.bridge(""), database.inbox("q", None)
 

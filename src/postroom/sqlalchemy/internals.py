@@ -98,8 +98,10 @@ def wait_in_greenlet(awaitable: Awaitable[T]) -> T:
 def new_greenlet(act: Callable[[], Any]) -> Any:
     """Returns a greenlet in which async connections pass each awaitable to the parent. The test fixture needs this to
     run a blocking worker on its thread and only the statements on the loop, whereas ``run_sync`` runs both there."""
-    from greenlet import greenlet  # type: ignore[import-untyped]
+    from greenlet import getcurrent, greenlet  # type: ignore[import-untyped]
 
+    if (older := sys.modules.get("sqlalchemy.util._concurrency_py3k")) is not None:
+        return older._AsyncIoGreenlet(act, getcurrent())  # early releases of 2.0 accept only their own class
     return type("Caller", (greenlet,), {"__sqlalchemy_greenlet_provider__": True})(act)
 
 
