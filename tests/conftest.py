@@ -1,5 +1,6 @@
 """Fixtures for all tests."""
 
+import fcntl
 import gc
 import os
 import shutil
@@ -19,11 +20,25 @@ from tests.project import Project
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
+pytest_plugins = ["tests.quick"]
+
 SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(collection)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Lets one process at a time import a file of tests, so that the others find its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -6,8 +6,11 @@ Its standard input is a socket to the parent, with one JSON value on each line. 
 import gc
 import json
 import os
+import runpy
 import socket
 import sys
+import types
+from pathlib import Path
 
 import pytest
 
@@ -78,4 +81,6 @@ def _reason(report: pytest.TestReport) -> str:
 
 if __name__ == "__main__":
     connection = socket.socket(fileno=os.dup(0))  # pytest replaces standard input
-    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection)]))
+    # Loaded by its path, because a project may have its own package `tests`.
+    quick = types.SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[1] / "quick.py")))
+    sys.exit(pytest.main(sys.argv[1:], plugins=[Child(connection), quick]))

@@ -17,6 +17,12 @@ from .projects import PROJECTS, ChildDied, ChildProcess, DjangoProject, collect,
 
 FOLLOWING = pytest.StashKey[pytest.Item | None]()
 RUNNING = pytest.StashKey[tuple[ChildProcess, contextlib.ExitStack]]()
+COLLECTED = pytest.StashKey[list[str]]()
+"""The ids of all tests that this run has collected, before any were deselected."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.config.stash.setdefault(COLLECTED, []).append(item.nodeid)
 
 
 def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Collector | None:
@@ -75,7 +81,7 @@ class Group(pytest.Collector):
 
 def _members(parent: pytest.Collector, project: DjangoProject, prefix: str) -> Iterator[Any]:
     try:
-        collected = collect(project)
+        collected = collect(project, _folder_of_the_run(parent.config))
     except ChildDied as error:
         raise parent.CollectError(str(error)) from None
     for failed, text in collected["errors"].items():
@@ -94,6 +100,11 @@ def _members(parent: pytest.Collector, project: DjangoProject, prefix: str) -> I
         elif group not in groups:
             groups.add(group)
             yield Group.from_parent(parent, name=group, project=project, prefix=f"{prefix}{group}::")
+
+
+def _folder_of_the_run(config: pytest.Config) -> Path | None:
+    """Returns the new folder in which xdist gives each of its processes a temporary one, or None without xdist."""
+    return Path(config.option.basetemp).parent if hasattr(config, "workerinput") else None
 
 
 def _with_parameter(name: str, parameter: str) -> str:
@@ -140,7 +151,8 @@ def _child(request: pytest.FixtureRequest) -> ChildProcess:
     if RUNNING not in stash:
         server = None if check.database == "sqlite" else request.getfixturevalue(f"{check.database}_server")
         stack = contextlib.ExitStack()
-        stash[RUNNING] = stack.enter_context(started(check.project, server)), stack
+        child = stack.enter_context(started(check.project, server, request.config.getoption("quick")))
+        stash[RUNNING] = child, stack
         request.session.addfinalizer(lambda: _end_child(request.session))  # after --exitfirst no last test ends it
     return stash[RUNNING][0]
 

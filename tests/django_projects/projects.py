@@ -1,6 +1,7 @@
 """The Django projects that have tests of their own, and the child process in which these tests run."""
 
 import contextlib
+import fcntl
 import json
 import os
 import socket
@@ -66,14 +67,24 @@ class ChildProcess:
 
 
 @cache
-def collect(project: DjangoProject) -> dict[str, Any]:
-    """Returns the project's tests, and the errors of files that could not be imported."""
-    with started(project) as child:
-        return child.collected
+def collect(project: DjangoProject, shared: Path | None) -> dict[str, Any]:
+    """Returns the project's tests, and the errors of files that could not be imported. Of the processes that have the
+    same ``shared`` folder, only the first starts a child for that."""
+    if shared is None:
+        with started(project) as child:
+            return child.collected
+    with (shared / f"project-{PROJECTS.index(project)}").open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if os.fstat(file.fileno()).st_size == 0:
+            json.dump(collect(project, None), file)
+        file.seek(0)
+        return json.load(file)
 
 
 @contextlib.contextmanager
-def started(project: DjangoProject, server: DatabaseServer | None = None) -> Iterator[ChildProcess]:
+def started(
+    project: DjangoProject, server: DatabaseServer | None = None, quick: bool = False
+) -> Iterator[ChildProcess]:
     """Starts pytest in the project, with empty databases on this server or else on SQLite."""
     with contextlib.ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="postroom-checks-")))
@@ -85,7 +96,7 @@ def started(project: DjangoProject, server: DatabaseServer | None = None) -> Ite
         stack.enter_context(ours)
         with theirs, (data / "output").open("w") as output:
             process = subprocess.Popen(
-                [sys.executable, "-P", CHILD, *_options(project), f"--basetemp={data}/tmp"],
+                [sys.executable, "-P", CHILD, *_options(project, quick), f"--basetemp={data}/tmp"],
                 cwd=project.folder,
                 env=env | {"PYTHONPATH": _python_path(project)},
                 stdin=theirs,
@@ -119,8 +130,8 @@ def pytest_options(project: DjangoProject) -> list[str]:
     ]
 
 
-def _options(project: DjangoProject) -> list[str]:
-    return [*pytest_options(project), f"--timeout={TIMEOUT}", project.tests]
+def _options(project: DjangoProject, quick: bool) -> list[str]:
+    return [*pytest_options(project), *(["--quick"] if quick else []), f"--timeout={TIMEOUT}", project.tests]
 
 
 def _python_path(project: DjangoProject) -> str:

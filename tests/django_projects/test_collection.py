@@ -7,6 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from .collection import COLLECTED
 from .projects import CHAT, ROOT, environment
 
 
@@ -15,10 +18,20 @@ def run_pytest(folder: Path, *arguments: str) -> "subprocess.CompletedProcess[st
     return subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True)
 
 
-def test_every_test_function_in_the_repository_is_collected() -> None:
+def ids_of_all_tests(config: pytest.Config) -> str:
+    """Returns one on each line. Only a run that was limited to some files has to collect again."""
+    limited = any(config.getoption(name, None) for name in ("ignore", "ignore_glob", "lf"))
+    if config.args == config.getini("testpaths") and not limited:
+        return "\n".join(config.stash[COLLECTED])
     ended = run_pytest(ROOT, "--collect-only", "--verbosity=-1")
     assert ended.returncode == 0, ended.stdout
-    ids = ended.stdout.replace("tests/examples/test_chat_project.py::test_chat::", "examples/chat/tests/")
+    return ended.stdout
+
+
+def test_every_test_function_in_the_repository_is_collected(pytestconfig: pytest.Config) -> None:
+    ids = ids_of_all_tests(pytestconfig).replace(
+        "tests/examples/test_chat_project.py::test_chat::", "examples/chat/tests/"
+    )
     collected = set(re.findall(r"^(\S+?\.py)::(?:\w+::)*(\w+)(?:\[|$)", ids, re.MULTILINE))
     written = {
         (str(file.relative_to(ROOT)), name)
