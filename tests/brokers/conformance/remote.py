@@ -17,8 +17,10 @@ from testbed.waiting import PATIENCE
 from .consumer import Consumer
 
 FORKS = multiprocessing.get_context("forkserver")
-"""Starts each process as a fork of one that has imported this module."""
-FORKS.set_forkserver_preload([__name__])
+"""Starts each process as a fork of one that has imported this module and the brokers."""
+FORKS.set_forkserver_preload(
+    [__name__, *(f"postroom.brokers.{kind}.broker" for kind in ("sqlite", "rabbitmq", "postgresql"))]
+)
 
 
 class RemoteConsumer:
