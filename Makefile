@@ -4,18 +4,25 @@
 PYTHON := .venv/bin/python
 JOBS ?= 5
 # Each process gets tests that stand together, which share fixtures. Who has none left takes half of another's.
-PYTEST := $(PYTHON) -m pytest -n $(JOBS) --dist worksteal
+PARALLEL := -m pytest -n $(JOBS) --dist worksteal
+PYTEST := $(PYTHON) $(PARALLEL)
+# tests/quick.py decides which tests are quick. The markers only spare it those that are known to need a server.
+QUICK := --quick -m 'not (slow or rabbitmq or postgres or mariadb or browser)'
 BROKER ?=
 POSTGRES ?= $(wildcard /usr/lib/postgresql/*/bin)
 CASE ?=
-ON ?= python3.14
-OTHER = .run/python$(shell $(ON) -c 'import platform; print(platform.python_version())')
-TESTS ?=
+# What runs on other versions beside the quick tests: each integration, both server brokers and the examples.
+INTEGRATIONS := \
+    tests/brokers/conformance/test_promises_publish.py tests/brokers/postgresql/test_round_trip.py \
+    tests/celery/test_backend.py tests/celery/test_lifecycle.py tests/celery/test_transactions.py \
+    tests/django/test_project.py::test_process_queue tests/extensions/test_sentry.py tests/flask tests/mount \
+    tests/outbox/test_connection_async.py tests/supervise/test_run_reload.py tests/test_alembic.py \
+    tests/examples/test_fastapi.py 'tests/examples/test_chat.py::test_from_sign_up_to_five_hundred_invitations[sqlite]'
 
 # If this is set, each of the thousands of processes that tests start compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-python test-brokers test-postgres mutants check bench soak docs clean
+.PHONY: run test test-quick test-all test-newest test-lowest test-brokers test-postgres mutants check bench soak docs clean
 
 run: $(if $(wildcard .venv/.made),.venv/.made,.venv/.example) ## the example chat [BROKER=amqp://user@host/vhost]
 	@$(PYTHON) examples/chat/run.py $(if $(BROKER),--broker '$(BROKER)')
@@ -24,15 +31,19 @@ test: .venv/.made ## the tests, without their longer forms [JOBS=5]
 	@testbed/install_broker.sh
 	@$(PYTEST) -m 'not slow'
 
+test-quick: .venv/.made ## the tests that need no process, server or browser [JOBS=5]
+	@$(PYTEST) $(QUICK)
+
 test-all: .venv/.made ## the tests and their longer forms, which are marked slow
 	@testbed/install_broker.sh
 	@$(PYTEST)
 
-test-python: ## the tests on another Python, in an environment of its own [ON=python3.14] [TESTS=tests/wire]
+test-newest: ## the quick tests and the integrations on the newest Python here, with the newest dependencies
+test-lowest: ## the same on the oldest Python here, with the lowest versions that pyproject.toml allows
+test-newest test-lowest: test-%: .run/%/.made
 	@testbed/install_broker.sh
-	@$(ON) -m venv $(OTHER)
-	@$(OTHER)/bin/python -m pip install -qq --disable-pip-version-check --constraint constraints.txt --editable '.[dev]'
-	@$(OTHER)/bin/python -m pytest -n $(JOBS) --dist worksteal -m 'not slow' $(TESTS)
+	@.run/$*/bin/python $(PARALLEL) $(QUICK)
+	@.run/$*/bin/python $(PARALLEL) --maxprocesses 2 -m 'not (slow or mariadb or browser)' $(INTEGRATIONS)
 
 test-brokers: .venv/.made ## the RabbitMQ tests on RabbitMQ 4.0 and 4.3 [as root on Debian]
 	@testbed/install_broker.sh
@@ -99,6 +110,10 @@ INSTALL := $(PYTHON) -m pip install -qq --disable-pip-version-check --constraint
 	@echo "installing what checks and tests need into .venv (about a minute)" >&2
 	$(venv)
 	@$(INSTALL) '.[dev]'
+	@touch $@
+
+.run/newest/.made .run/lowest/.made: .run/%/.made: pyproject.toml .venv/.made
+	@$(PYTHON) -m testbed.environment $* $(@D)
 	@touch $@
 
 # The newest Django needs Python 3.12. On an older one, the examples run a second time in this environment.

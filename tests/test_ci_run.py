@@ -35,7 +35,7 @@ def test_other():
 
 
 class Project:
-    """Postroom's own Makefile and ``.ci/run``, with other tests, and linters that find nothing."""
+    """Postroom's own Makefile and ``.ci/run``, with other tests, and linters and other versions that find nothing."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -52,6 +52,9 @@ class Project:
         (folder / "tests").mkdir()
         (folder / "constraints.txt").touch()
         (folder / ".venv/.made").touch()
+        for versions in ("newest", "lowest"):
+            self.program(f".run/{versions}/bin/python", "echo '9 passed in 0.1s'")
+            (folder / f".run/{versions}/.made").touch()
 
     def program(self, name: str, line: str) -> None:
         path = self.folder / name
@@ -123,10 +126,18 @@ def test_other_failures_fail_the_run(project: Project, browser: str, other: str)
     assert "FLAKY" not in ended.stdout
 
 
-def test_a_failed_check_fails_the_run(project: Project) -> None:
-    project.program(".venv/bin/mypy", "exit 1")
+@pytest.mark.parametrize(
+    ("target", "program"),
+    [
+        ("check", ".venv/bin/mypy"),
+        ("test-newest", ".run/newest/bin/python"),
+        ("test-lowest", ".run/lowest/bin/python"),
+    ],
+)
+def test_another_failed_target_fails_the_run(project: Project, target: str, program: str) -> None:
+    project.program(program, "exit 1")
     ended = project.run()
     assert ended.returncode == 1
     verdict, summary = ended.stdout.splitlines()[-2:]
-    assert verdict == "FAILED: make check"
+    assert verdict == f"FAILED: make {target}"
     assert summary.startswith("3 passed in ")

@@ -1,0 +1,62 @@
+"""Creates an environment with versions that users may install, instead of those in ``constraints.txt``.
+
+    python -m testbed.environment newest FOLDER    # the newest Python on this machine, and the newest packages
+    python -m testbed.environment lowest FOLDER    # the oldest supported Python, and the lowest declared versions
+
+Both have the extra ``test``, whose own packages are as new as the others allow.
+"""
+
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[1]
+
+PROBE = "import ensurepip, sys, venv; assert sys.version_info.releaselevel == 'final'; print(*sys.version_info[:3])"
+
+
+def create(kind: str, folder: Path) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    found = pythons(project["requires-python"])
+    version = {"newest": max, "lowest": min}[kind](found)
+    print(f"installing the {kind} versions for Python {'.'.join(map(str, version))} into {folder}", flush=True)
+    subprocess.run([found[version], "-m", "venv", "--clear", "--without-pip", folder], check=True)
+    constraints = folder / "constraints.txt"
+    constraints.write_text("\n".join(lowest_versions(project) if kind == "lowest" else []))
+    pip = [sys.executable, "-m", "pip", "--python", folder / "bin/python", "--disable-pip-version-check"]
+    # Most modules are never imported, and compiling them all would take longer than the rest.
+    options = ["-qq", "--no-compile", "--constraint", constraints]
+    subprocess.run([*pip, "install", *options, "--editable", f"{ROOT}[test]"], check=True)
+
+
+def pythons(supported: str) -> dict[tuple[int, ...], Path]:
+    """Returns the supported Pythons in PATH and in pyenv by version. Each is tried, because a shim of pyenv exists
+    even if its version is not selected, and Debian's Python may lack its venv module."""
+    oldest = tuple(map(int, supported.removeprefix(">=").split(".")))
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    found: dict[tuple[int, ...], Path] = {}
+    for folder in [*map(Path, os.get_exec_path()), *sorted(pyenv.glob("versions/*/bin"))]:
+        for program in sorted(folder.glob("python3.*")):
+            if program.suffix[1:].isdigit() and (3, int(program.suffix[1:])) >= oldest:
+                tried = subprocess.run([program, "-c", PROBE], capture_output=True, text=True)
+                if tried.returncode == 0:
+                    found.setdefault(tuple(map(int, tried.stdout.split())), program)
+    return found
+
+
+def lowest_versions(project: dict[str, Any]) -> list[str]:
+    """Returns a constraint for each lower bound among the dependencies and extras."""
+    declared = [
+        *project["dependencies"],
+        *(each for its in project["optional-dependencies"].values() for each in its),
+    ]
+    bounds = [re.match(r"([\w.-]+)(?:\[.*?\])?[^;]*>= *([\w.]+)", each) for each in declared]
+    return sorted({f"{bound[1]}=={bound[2]}" for bound in bounds if bound})
+
+
+if __name__ == "__main__":
+    create(sys.argv[1], Path(sys.argv[2]))
