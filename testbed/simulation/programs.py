@@ -1,12 +1,13 @@
 """Starts simulated processes: Python modules as programs, and the copies that an executor forks."""
 
 import os
-import runpy
 import signal
 import sys
 import time
 from collections.abc import Sequence
 from functools import partial
+from importlib.machinery import SourceFileLoader
+from importlib.util import find_spec
 from typing import Any
 
 from postroom.child_processes import PR_SET_PDEATHSIG
@@ -29,9 +30,18 @@ def start(name: str, module: str, *arguments: str, **environment: str) -> Proces
     def main() -> None:
         time.sleep(parent.kernel.chance.uniform(*IMPORT_SECONDS))
         sys.argv = [module, *arguments]  # the program reads them before another one can run
-        runpy.run_module(module, run_name="__main__")
+        _run_as_main(module)
 
     return Process(parent.kernel, name, main, parent, parent.environment | environment)
+
+
+def _run_as_main(module: str) -> None:
+    """Does what ``runpy.run_module`` does, which fails on the loader that pytest gives to the modules of a plugin."""
+    spec = find_spec(module)
+    if spec.submodule_search_locations is not None:
+        spec = find_spec(f"{module}.__main__")
+    code = SourceFileLoader(spec.name, spec.origin).get_code(spec.name)
+    exec(code, {"__name__": "__main__", "__package__": spec.parent, "__spec__": spec, "__file__": spec.origin})
 
 
 class Popen:
