@@ -8,6 +8,7 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from copy import copy
 from typing import Final, Generic, TypeVar
@@ -230,8 +231,12 @@ class _Followed:
     async def _follow(self) -> None:
         """Reads the stream into a new summary. Raises BrokerError, also if the stream was replaced."""
         summary = _Numbers()
-        newest = await asyncio.to_thread(self._broker.newest, METRICS)
-        reader = await asyncio.to_thread(self._broker.reader, METRICS, None, float(DAY))
+        # The thread must not outlive these calls. Under gevent it is a greenlet of this loop's thread, and
+        # Python 3.13 crashes at its exit, when the main thread joins it.
+        with ThreadPoolExecutor(1) as thread:
+            loop = asyncio.get_running_loop()
+            newest = await loop.run_in_executor(thread, self._broker.newest, METRICS)
+            reader = await loop.run_in_executor(thread, self._broker.reader, METRICS, None, float(DAY))
         self._latest.clear()
         try:
             if newest.message.published < time.time() - DAY + 60:
