@@ -36,13 +36,17 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
 
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
 def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None:
+    simulated.publish(queue, *({"do": "gate", "n": n} for n in range(3)))
     (bad,) = simulated.publish(queue, {"do": "segfault", "n": "bad"})
-    simulated.publish(queue, *({"do": "gate", "n": n} for n in range(3)), *({"n": n} for n in range(3, 60)))
-    simulated.open_gate()
+    simulated.publish(queue, *({"n": n} for n in range(3, 60)))
     simulated.consumer("--queue", queue)
+    simulated.until(lambda: "another is started" in simulated.log())
+    assert set(simulated.ns("begin")[:4]) == {0, 1, 2, "bad"}
+    simulated.open_gate()
     simulated.until(lambda: simulated.dead(queue) and simulated.empty(queue))
     assert simulated.reasons(queue).keys() == {bad}
     assert sorted(set(simulated.ns())) == list(range(60))
+    assert simulated.ns("begin").count("bad") == 3, "only its two runs alone count"
     # Only those that were in hand beside it may have run twice.
     assert len(simulated.ns()) <= 63
 
@@ -133,9 +137,9 @@ def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: Simula
 
 def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(simulated: SimulatedStage) -> None:
     consumer = simulated.consumer("--queue", "brittle", app="tests.apps.brittle")
-    simulated.until(lambda: len(simulated.effects("start")) == 4)
+    simulated.until(lambda: len(simulated.effects("start")) >= 21)
     starts = [effect["at"] for effect in simulated.effects("start")]
-    assert starts[-1] - starts[0] > 0.3
+    assert starts[20] - starts[0] > 7, "the backoff is half a second on average"
     (simulated.folder / "mended").touch()
     simulated.publish("brittle", {"n": 1})
     simulated.until(lambda: simulated.ns() == [1] and simulated.empty("brittle"))
