@@ -54,6 +54,17 @@ def test_an_executor_that_starts_late_gets_no_further_events(clock: Clock) -> No
     assert its.start_next([event()], [late], []) is None
 
 
+def test_an_event_that_becomes_due_right_after_it_was_refused_is_tried_again(clock: Clock) -> None:
+    """Nothing else may happen that makes the consumer look at the queue."""
+    its, waiting = RateLimits(Throttle(interval=1.0)), [event()]
+    assert its.start_next([event()], [], []) is not None
+    clock.now += 0.9
+    assert its.start_next(waiting, [], []) is None
+    clock.now += 0.2
+    assert its.due_in(waiting) == 0
+    assert its.start_next(waiting, [], []) is not None
+
+
 def test_one_slow_event_sends_no_others_away(clock: Clock) -> None:
     its = RateLimits(Throttle(at_once=1))
     assert its.to_postpone([event() for _ in range(100)], 60.0, 1) == []

@@ -37,6 +37,7 @@ class RateLimits:
     def __init__(self, throttle: Throttle) -> None:
         self.throttle = throttle
         self._next: dict[str, float] = {}  # by key: when the next event may start, by time.monotonic
+        self._checked = 0.0  # when ``start_next`` last read the clock
         self._put_off: list[tuple[float, str]] = []  # a heap of postponed events: (due time, key)
         self._put_off_of: Counter[str] = Counter()  # their number by key
 
@@ -65,7 +66,7 @@ class RateLimits:
         events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
         because a busy machine could otherwise start several at the same moment."""
         at_once, interval = self.throttle.at_once, self.throttle.interval
-        now = time.monotonic()
+        now = self._checked = time.monotonic()
         if interval:
             for key in map(_key, unstarted):
                 self._next[key] = max(self._next.get(key, 0.0), now + min(UNSTARTED_INTERVAL, interval))
@@ -95,10 +96,11 @@ class RateLimits:
         return not at_once or sum(_key(other) == key for other in running) < at_once
 
     def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
-        """Returns the seconds until the rate lets one of the events start, or None if it blocks none."""
+        """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
+        ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""
         now = time.monotonic()
         moments = [self._next.get(key, 0.0) for key in {_key(event) for event in waiting}]
-        return min((moment - now for moment in moments if moment > now), default=None)
+        return min((max(0.0, moment - now) for moment in moments if moment > self._checked), default=None)
 
     def to_postpone(
         self, waiting: Sequence[InFlightEvent], mean: float | None, slots: int
