@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from testbed.waiting import PATIENCE
 from tests.celery.shop import Shop
 from tests.project import Project
@@ -95,14 +97,20 @@ def test_a_warm_shutdown_waits_and_returns_what_has_not_started(project: Project
     assert shop.dead() == {}
 
 
-def test_a_task_that_outlasts_a_given_grace_is_not_run_again(local: Project) -> None:
-    shop = Shop(local, BLOCKING)
-    shop.python('plain.apply_async(task_id="plain")')
-    with shop.worker("--all", "-c", "1", "--grace", "0"):
-        shop.until(shop.records)
-    with shop.worker():
-        shop.until(shop.dead)
-    assert shop.records() == [["started", "plain"]]
+@pytest.mark.parametrize("grace", ["0", "0.5"])
+def test_a_task_that_outlasts_a_given_grace_is_not_run_again(simulated, monkeypatch, grace) -> None:
+    from tests.apps.celery_tasks import work
+
+    monkeypatch.setenv("POSTROOM_CELERY", "tests.apps.celery_tasks:app")
+    task = work.delay(do="gate", n="long")
+    consumer = simulated.consumer("--all", "-c", "1", "--grace", grace, app="tests.apps.celery_tasks")
+    simulated.until(lambda: simulated.ns("begin"))
+    consumer.terminate()
+    assert consumer.wait(1) == 0
+    simulated.consumer("--all", "-c", "1", app="tests.apps.celery_tasks")
+    simulated.until(lambda: simulated.dead("celery.celery"))
+    assert simulated.reasons("celery.celery").keys() == {task.id}
+    assert (simulated.ns("begin"), simulated.ns()) == (["long"], [])
 
 
 def test_an_event_is_not_blamed_for_a_task_that_crashes_beside_it(simulated, monkeypatch) -> None:
