@@ -14,6 +14,7 @@ import pytest
 
 from testbed import mariadb, pgbouncer, postgres, rabbit
 from testbed.database import Database, DatabaseServer, sqlite_database
+from tests.consumer import simulated
 from tests.django_projects import collection
 from tests.project import Project
 
@@ -27,6 +28,7 @@ SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(collection)
+    config.pluginmanager.register(simulated)
 
 
 @pytest.hookimpl(wrapper=True)
