@@ -57,12 +57,9 @@ class SimulatedStage(Stage):
         """Calls the test in the machine's first process."""
         self.machine, self.broker = machine, machine.broker
         os.environ["STAGE_FOLDER"] = str(self.folder)
-        # pytest's import hook claims the modules of its plugins, such as Postroom, but cannot run them as programs.
-        sys.meta_path[:] = [finder for finder in sys.meta_path if not type(finder).__module__.startswith("_pytest")]
+        # An earlier test may have imported an application, whose queues are not in this machine's registry.
         for name in [name for name in sys.modules if name.startswith("tests.apps")]:
-            del sys.modules[
-                name
-            ]  # an earlier test has imported it, and its queues are not in this machine's registry
+            del sys.modules[name]
         acts = importlib.import_module("tests.apps.acts").ACTS
         acts["segfault"] = lambda event: os.kill(os.getpid(), signal.SIGSEGV)
         acts["in C"] = _hold_the_gil

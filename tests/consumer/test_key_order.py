@@ -79,18 +79,18 @@ def test_while_a_key_is_retried_other_keys_go_on(stage: Stage) -> None:
     assert ends(stage, "a") == []
 
 
-def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(simulated: SimulatedStage) -> None:
-    (bad,) = publish(simulated, "ordered", "a", {"n": "a-0", "do": "segfault"})
-    publish(simulated, "ordered", "a", {"n": "a-1"})
-    publish(simulated, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
-    consumer = simulated.consumer("--queue", "ordered", app=APP)
-    simulated.until(lambda: len(simulated.ns()) == 3 and simulated.empty("ordered"))
-    assert "it killed 2 executors" in simulated.reasons("ordered")[bad]
-    assert ends(simulated, "b") == [0, 1]
-    begun = simulated.ns("begin")
+def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(stage: Stage) -> None:
+    (bad,) = publish(stage, "ordered", "a", {"n": "a-0", "do": "segfault"})
+    publish(stage, "ordered", "a", {"n": "a-1"})
+    publish(stage, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
+    consumer = stage.consumer("--queue", "ordered", app=APP)
+    stage.until(lambda: len(stage.ns()) == 3 and stage.empty("ordered"))
+    assert "it killed 2 executors" in stage.reasons("ordered")[bad]
+    assert ends(stage, "b") == [0, 1]
+    begun = stage.ns("begin")
     assert begun.count("a-0") == 2
     assert begun.index("a-1") > max(place for place, n in enumerate(begun) if n == "a-0")
-    assert simulated.stop(consumer) == 0
+    assert stage.stop(consumer) == 0
 
 
 def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> None:
