@@ -2,7 +2,7 @@
 
 import faulthandler
 import gc
-import importlib
+import importlib.util
 import os
 import pickle
 import resource
@@ -85,7 +85,8 @@ def simulate(act: Callable[[Machine], T], seed: int = 0, seconds: float = VIRTUA
 @cache
 def _preload() -> None:
     for name in PRELOADED:
-        importlib.import_module(name)
+        if importlib.util.find_spec(name):  # an earlier release may lack it
+            importlib.import_module(name)
 
 
 def _run_in_child(act: Callable[[Machine], object], seed: int, seconds: float, pipe: int) -> NoReturn:

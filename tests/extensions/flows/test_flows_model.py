@@ -3,12 +3,12 @@
 A failure shows a program, a history and a log. To repeat it, add the first two to ``REGRESSIONS``.
 """
 
+from functools import cache
+
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-import postroom
-from postroom.runtime import runtime
-from tests.extensions.flows.model.application import declare
+from tests.extensions.flows.model.application import RELEASED_API
 from tests.extensions.flows.model.histories import (
     Cancel,
     Crash,
@@ -35,10 +35,7 @@ from tests.extensions.flows.model.programs import (
     Wait,
 )
 from tests.extensions.flows.model.strategies import cases
-from tests.extensions.flows.model.world import play
-
-RELEASED_API = not hasattr(postroom, "AsyncRun")
-"""With ``PYTHONPATH`` set to a checkout from before flows were rebuilt, the test shows the faults of that code."""
+from tests.extensions.flows.model.world import play, play_all
 
 BROKEN = Program((Step(), Step(behaviour="broken")))
 IDLE = 1000
@@ -78,6 +75,15 @@ REGRESSIONS = {
         Program((Children((Program((Step(), Wait())),)),)),
         History((Cancel(IDLE, flow=1), Pause(IDLE, MONTH), Requeue(IDLE))),
     ),
+    "a step that returns None is not repeated": (Program((Step(behaviour="silent"), Sleep())), History()),
+    "a redelivered wake-up publishes the timer of the next sleep": (
+        Program((Sleep(), Sleep())),
+        History((Crash(after=22),)),
+    ),
+    "a copy of a wake-up does not start a flow that has been deleted": (
+        Program((Step(), Sleep())),
+        History((Twice(after=18, seconds=MONTH),)),
+    ),
 }
 
 ORDER = Program(
@@ -90,35 +96,32 @@ ORDER = Program(
 )
 
 
-@pytest.fixture(autouse=True)
-def _own_queues():
-    snapshot = runtime.swap(runtime.current().copy())
-    declare(RELEASED_API)
-    yield
-    runtime.swap(snapshot)
-
-
 @pytest.mark.parametrize("examples", [400, pytest.param(3000, marks=pytest.mark.slow)])
 def test_any_program_survives_any_history(examples):
-    passed = set()
+    def draw(use):
+        @settings(
+            max_examples=examples, derandomize=True, database=None, deadline=None, suppress_health_check=HealthCheck
+        )
+        @given(cases(RELEASED_API))
+        def each(case):
+            use(case)
 
-    @settings(
-        max_examples=examples, derandomize=True, database=None, deadline=None, suppress_health_check=HealthCheck
-    )
-    @given(cases(RELEASED_API))
-    def check(case):
-        if case not in passed:  # Hypothesis draws many cases more than once.
-            play(*case)
-            passed.add(case)
+        each()
 
-    check()
+    drawn = []
+    draw(drawn.append)
+    try:
+        play_all(list(dict.fromkeys(drawn)))  # Hypothesis draws many cases more than once.
+    except AssertionError:
+        draw(cache(lambda case: play(*case)))  # Hypothesis can shrink a case only if it plays them one by one.
+        raise
 
 
 @pytest.mark.parametrize("fault", [Crash, LostAnswer, Outage, Twice])
 @pytest.mark.parametrize("interval", [7, pytest.param(1, marks=pytest.mark.slow)])
 def test_an_order_survives_a_fault_at_any_point(fault, interval):
-    for after in range(0, play(ORDER, History((Notify(),))).all_ticks, interval):
-        play(ORDER, History((Notify(), fault(after))))
+    ticks = play(ORDER, History((Notify(),))).ticks
+    play_all([(ORDER, History((Notify(), fault(after)))) for after in range(0, ticks, interval)])
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
@@ -128,5 +131,5 @@ def test_regression(name):
 
 def test_a_flow_compensates_after_a_deploy_has_added_a_step():
     program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
-    journal = play(program, History((Deploy(IDLE), Cancel(IDLE)))).journal
-    assert any(".except" in where for where in journal.executions)
+    played = play(program, History((Deploy(IDLE), Cancel(IDLE))))
+    assert any(".except" in where for where in played.steps)

@@ -5,12 +5,16 @@ import time
 from datetime import UTC, datetime
 from functools import partial
 
+import postroom
 from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow
 from postroom.queues import registry
 
 from . import mail, sms
 from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position
 from .programs import HOUR, Added, Children, Nested, Parallel, Restart, Sleep, Step, Try, Wait
+
+RELEASED_API = not hasattr(postroom, "AsyncRun")
+"""With ``PYTHONPATH`` set to a checkout from before flows were rebuilt, the test shows the faults of that code."""
 
 ORDER = 7
 LIMITS = {"max_attempts": MAX_ATTEMPTS, "max_crashes": MAX_ATTEMPTS, "backoff": 1}
@@ -19,7 +23,7 @@ FLOWS = {False: "model_plain", True: "model_async"}
 JOBS = "model_jobs"
 
 
-def declare(released_api=False):
+def declare():
     """Declares the workers. The payload of a flow is its name and its number of restarts, as in ``f/0``."""
 
     @assign_queue(Queue(JOBS, str, **LIMITS))
@@ -33,7 +37,7 @@ def declare(released_api=False):
         except StopIteration as stop:
             return stop.value
 
-    if not released_api:
+    if not RELEASED_API:
 
         @flow(Queue(FLOWS[True], str, **LIMITS), timeout=24 * HOUR)  # No pause of a history may end a step.
         async def asynchronous(run, payload: str):
@@ -77,7 +81,6 @@ class Function:
         self.failures = []
 
     async def call(self):
-        self.journal.check_alive()
         self.journal.require(self.flow.id in (None, self.run.id), f"the child {self.name} starts under a second id")
         self.flow.id, self.flow.started = self.run.id, True
         await self.block(self.flow.program.body, self.payload)
@@ -111,7 +114,6 @@ class Function:
         return answer
 
     async def operation(self, node, where):
-        self.journal.check_alive()
         if not isinstance(node, Added):
             self.journal.kept.update(self.failures)
         position.set(where)

@@ -287,7 +287,8 @@ class Call:
         if outcome == FAILED:
             assert self.has_failed(where), f"{where} fails, but its function has not failed for good"
         else:
-            results = [each.result for each in self.journal.executions[where] if each.function == function]
+            executions = self.journal.executions[where]
+            results = [each.result for each in executions if each.returned and each.function == function]
             assert outcome in results, f"{where} is skipped, and gives the result of another step: {outcome}"
 
     def check_deadline(self, where):

@@ -21,10 +21,6 @@ position = ContextVar("position")
 """The position of the inline step that is being called. It is no argument, so that calls can have equal ones."""
 
 
-class Killed(BaseException):
-    """Unwinds an attempt whose process has died. Whatever the attempt tries afterwards raises it again."""
-
-
 @dataclass(eq=False)
 class Actor:
     """An attempt, or a call of an operator. ``doubled``: a fault has made it overlap with a copy of its event."""
@@ -42,12 +38,13 @@ class Actor:
 
 @dataclass
 class Execution:
-    """One call of a step's function. ``result`` is unique, and None if the call has raised."""
+    """One call of a step's function. ``result`` is unique, or None for a silent step."""
 
     function: str
     actor: Actor
     requeues: int
     key: str | None
+    returned: bool = False
     result: str | None = None
     error: str = ""
 
@@ -114,13 +111,8 @@ class Journal:
             self.note(f"VIOLATION: {violation}")
             self.violations.append(violation)
 
-    def check_alive(self):
-        if self.actor.killed:
-            raise Killed
-
     def execute(self, function, where):
         """Does the work of a step, and returns its result."""
-        self.check_alive()
         self.note(f"{function} starts at {where}")
         key = postroom.idempotency_key() if hasattr(postroom, "idempotency_key") else None
         execution = Execution(function, self.actor, len(self.requeues), key)
@@ -136,8 +128,10 @@ class Journal:
             raise Bury("the step is broken")
         if (behaviour == "failing" and not self.repaired) or (behaviour == "flaky" and number == 1):
             raise ValueError("the step has failed")
-        execution.error, execution.result = "", f"<{function} {where} {number}>"
-        self._unstored[execution.result] = where
+        execution.error, execution.returned = "", True
+        if behaviour != "silent":
+            execution.result = f"<{function} {where} {number}>"
+            self._unstored[execution.result] = where
         return execution.result
 
     def _check_start(self, where, execution):
@@ -176,7 +170,6 @@ class Journal:
 
     def observe(self, where, outcome):
         """Notes what an operation has returned or raised. Only a failure that nothing has followed may change."""
-        self.check_alive()
         before = self.outcomes.get(where)
         if where in self.outcomes and before == outcome:
             return
@@ -185,6 +178,8 @@ class Journal:
             self.require(where not in self.kept, f"the failure of {where} is forgotten after other operations")
         elif where in self.outcomes:
             self.require(False, f"the replay of {where} gives {outcome} instead of {before}")
+        if outcome is None and self.behaviours.get(where) == "silent":  # No statement shows whose result it stores.
+            self.checkpointed.setdefault(where, time.time())
         if outcome == CANCELLED:
             self.flows[where.rpartition("/")[0]].compensates = True
         self.outcomes[where], self.observed[where] = outcome, time.time()

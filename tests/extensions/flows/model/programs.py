@@ -18,6 +18,7 @@ class Step(Node):
     """Calls ``run.step`` with one of the functions in ``application``. ``behaviour`` is one of:
 
     - ``works``
+    - ``silent``: it works, and returns None
     - ``flaky``: the first attempt fails
     - ``broken``: it raises ``Bury`` until it is repaired
     - ``failing``: each attempt fails until it is repaired

@@ -108,7 +108,7 @@ class Drawer:
 
     def behaviour(self, drops=0):
         broken = 10 if Requeue in self.incidents else 1
-        return self.weighted({"works": 24, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
+        return self.weighted({"works": 19, "silent": 5, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
 
     def history(self):
         incidents = self.several(self.incident, 1, MAX_INCIDENTS)

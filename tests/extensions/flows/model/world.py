@@ -3,30 +3,31 @@
 import itertools
 import json
 import logging
+import math
 import random
+import signal
 import time
 from collections import Counter, deque
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from unittest.mock import patch
 
-from postroom import Retry, cancel_event, event_status, notify_flow, queue_json_publish
+from postroom import cancel_event, event_status, notify_flow, queue_json_publish
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.results import results as results_module
-from postroom.policy.report import InHand
-from postroom.policy.verdict import Bury
-from postroom.runtime.runtime import broker
-from postroom.testing.room import open_room
 from postroom.wire import headers as h
+from testbed.simulation import system
+from testbed.simulation.kernel import Process, Waiters, current, exit_process
+from testbed.simulation.machine import simulate
 
-from .application import FLOWS, JOBS
-from .consumer import Consumer
+from .application import FLOWS, JOBS, declare
+from .delivering import Network, Offer, WatchedConsumer, WatchedSession
 from .histories import Cancel, Crash, Deploy, Late, LostAnswer, Notify, Outage, Pause, Requeue, Stop, Twice
 from .interpreter import Interpreter
-from .journal import Actor, Flow, Journal, Killed
-from .process import Process
+from .journal import Actor, Flow, Journal
 from .programs import HOUR
 
 IDLE_TICKS = 8
@@ -34,6 +35,8 @@ IDLE_TICKS = 8
 MAX_DELIVERIES = 2000
 MAX_ROUNDS = 200
 DAY = 24 * HOUR
+CASES_PER_MACHINE = 50
+"""Starting a machine takes about as long as playing a history."""
 
 FAULTS = (Crash, LostAnswer, Outage, Twice)
 
@@ -41,59 +44,88 @@ _numbers = itertools.count()
 """Each history has a flow of another id, because a process caches what it knows about flows."""
 
 
+@dataclass
+class Played:
+    """The number of ticks of a history, and the positions of the steps that have run."""
+
+    ticks: int
+    steps: list[str]
+
+
+@dataclass(eq=False)
+class Task:
+    """The consumer of an ``offer``, or a call of the operator. ``stopped`` is its process that waits for its turn."""
+
+    actor: Actor
+    offer: Offer | None
+    process: Process | None = None
+    stopped: Process | None = None
+    consumer: WatchedConsumer | None = None
+
+
 def play(program, history):
-    """Runs the program through the history, and then to its end. Returns the world. Raises AssertionError, with a log
-    of what has happened, if a promise is broken."""
-    with open_room(), _simulated_time(broker()):
-        world = World(program, history)
-        try:
-            with world.connected():
-                world.run()
-        except AssertionError as error:
-            error.add_note("\n".join(world.journal.lines[-300:]))
-            raise
-    return world
+    """Runs the program through the history, and then to its end. Raises AssertionError, with a log of what has
+    happened, if a promise is broken."""
+    return play_all([(program, history)])[0]
 
 
-@contextmanager
-def _simulated_time(memory):
+def play_all(cases):
+    """Plays each pair of a program and a history."""
+    batches = [cases[start : start + CASES_PER_MACHINE] for start in range(0, len(cases), CASES_PER_MACHINE)]
+    return [each for batch in batches for each in simulate(partial(_play_on, batch), seconds=math.inf)]
+
+
+def _play_on(cases, machine):
+    kernel, clock = machine.kernel, time.time
+
     def now():
-        memory.ahead += 0.00001  # No two moments are equal.
-        return memory.clock()
+        kernel.now += 0.00001  # No two moments are equal.
+        return clock()
 
-    def sleep(seconds):
-        memory.ahead += seconds
-
+    system.replace({time: {"time": now}})
     logging.disable(logging.CRITICAL)
+    declare()
+    return [_play_one(machine, *case) for case in cases]
+
+
+def _play_one(machine, program, history):
+    # A case must take the same course whichever cases the machine has played before.
+    machine.broker.reset()
+    machine.kernel.chance.seed(history.seed)
+    random.seed(history.seed)
+    waits._stored.clear()
+    results_module._cleaned.clear()
+    world = World(machine, program, history)
     try:
-        with (
-            memory.frozen(),
-            patch.multiple(time, time=now, monotonic=now, sleep=sleep),
-            patch.dict(waits._stored, clear=True),  # A seed must run the same statements in any process.
-            patch.dict(results_module._cleaned, clear=True),  # Later tests must not find a time of the future there.
-        ):
-            yield
-    finally:
-        logging.disable(logging.NOTSET)
+        with world.connected():
+            world.run()
+    except AssertionError as error:
+        error.add_note("\n".join([repr(program), repr(history), *world.journal.lines[-300:]]))
+        raise
+    return Played(world.all_ticks, [where for where, its in world.journal.executions.items() if its])
 
 
 class World:
-    def __init__(self, program, history):
-        self.broker = broker()
+    """It runs in the machine's first process, and lets one task run at a time."""
+
+    def __init__(self, machine, program, history):
+        self.kernel = machine.kernel
+        self.broker = machine.broker
         self.table = self.broker.results
         self.history = history
         self.journal = Journal.current = Journal(self.tick)
         self.journal.flows["f"] = self.root = Flow(program, FLOWS[program.is_async])
-        self.consumer = Consumer(self.broker, self.journal)
+        self.network = Network(self.broker)
         self.dice = random.Random(history.seed)
         self.switching = self.dice.choice([0.0, 0.1, 0.3, 0.6]) if history.seed else 0.0
         """The probability that an attempt is suspended before one of its statements."""
         self.incidents = deque(history.incidents)
         self.ticks = 0
         self.all_ticks = 0
-        self.processes = {}
-        """The processes that have not ended, each with its delivery or None."""
-        self.process = None
+        self.tasks = []
+        """The tasks that have not ended."""
+        self.task = None
+        self.turn_over = Waiters()
         self.started = 0
         self.deployed = False
         self.late = None
@@ -105,19 +137,14 @@ class World:
         with ExitStack() as stack:
             replacements = {
                 "results": self.statement,
-                "publish": partial(self.publish, self.broker.publish),
+                "publish": self.publish,
                 "cancel": partial(self.write, partial(_error, BrokerError), self.broker.cancel),
-                "look_in_hand": self.look_in_hand,
+                "session": lambda loop, listener, _: WatchedSession(self.broker, loop, listener),
                 "sees_inside": not self.history.blind,
             }
             for name, replacement in replacements.items():
                 stack.enter_context(patch.object(self.broker, name, replacement))
-            try:
-                yield
-            finally:
-                for process in list(self.processes):
-                    process.actor.killed = True
-                    self.resume(process)
+            yield
 
     def run(self):
         self.root.id = queue_json_publish(self.root.queue, "f/0", event_id=f"f-{next(_numbers)}")
@@ -191,60 +218,63 @@ class World:
             assert self.started < MAX_DELIVERIES, "the events never end"
             if (incident := self.due()) is not None and not isinstance(incident, (*FAULTS, Stop)):
                 self.happen(self.take_incident())
-            elif choices := [*self.processes, *self.consumer.available()]:
+            elif choices := [*self.tasks, *self.network.offers()]:
                 chosen = self.dice.choice(choices) if self.history.seed else choices[0]
-                self.resume(chosen) if isinstance(chosen, Process) else self.deliver(chosen)
-            elif (due := self.consumer.next_due()) is None:
+                self.resume(chosen) if isinstance(chosen, Task) else self.deliver(chosen)
+            elif (due := self.network.next_due()) is None:
                 return
             else:
                 self.ticks += IDLE_TICKS
                 if self.due() is None or isinstance(self.due(), (*FAULTS, Stop)):
                     self.advance(due - self.broker.clock())
 
-    def deliver(self, delivery):
-        self.consumer.take(delivery)
+    def deliver(self, offer):
+        message = offer.message
         if self.late is not None:
-            seconds, self.late = self.tolerable(self.late.seconds, [delivery]), None
-            self.journal.note(f"{delivery.queue} {delivery.message.id} is {seconds} s late")
-            self.consumer.held.remove(delivery)
-            self.consumer.give_back(delivery, seconds)
+            seconds, self.late = self.tolerable(self.late.seconds, [offer]), None
+            self.journal.note(f"{offer.queue} {message.id} is {seconds} s late")
+            self.network.hold_up(offer, seconds)
             return
-        self.consumer.start(delivery)
-        process = self.start(partial(self.attempt, delivery), delivery)
-        message = delivery.message
+        task = self.start(self.consume, offer)
         runner = h.text(message.headers, h.RUNNER)
-        self.journal.note(f"{process.actor.name} takes {delivery.queue} {message.id} {message.body!r:.100} {runner}")
-        copies = [each for each, its in self.processes.items() if its and its.identity == delivery.identity]
+        self.journal.note(f"{task.actor.name} takes {offer.queue} {message.id} {message.body!r:.100} {runner}")
+        copies = [each for each in self.tasks if each.offer and each.offer.identity == offer.identity]
         if len(copies) > 1 and self.journal.faults:  # Without a fault, there is no excuse for a copy.
             for each in copies:
                 each.actor.doubled = True
-        self.resume(process)
+        self.resume(task)
 
-    def start(self, act, delivery=None):
+    def start(self, act, offer=None):
+        """Returns a new task, which must be resumed at once."""
         self.started += 1
-        process = Process(Actor(f"#{self.started}", time.time(), self.deployed), act)
-        self.processes[process] = delivery
-        return process
+        task = Task(Actor(f"#{self.started}", time.time(), self.deployed), offer)
+        task.process = Process(self.kernel, task.actor.name, act, None, current().process.environment)
+        task.process.on_exit.append(self.turn_over.wake)
+        self.tasks.append(task)
+        return task
 
-    def resume(self, process):
-        self.process, self.journal.actor = process, process.actor
-        process.resume()
-        self.process = self.journal.actor = None
-        if process.finished:
-            del self.processes[process]
-            if process.error is not None:
-                raise AssertionError(f"{process.actor.name} has raised {process.error!r}") from process.error
+    def resume(self, task):
+        """Lets a task run until it is suspended or has ended."""
+        self.task, self.journal.actor = task, task.actor
+        if task.stopped is not None:
+            task.stopped.signal(signal.SIGCONT)
+            task.stopped = None
+        in_time = current().wait(lambda: task.stopped or task.process.status is not None, self.turn_over, HOUR)
+        assert in_time, f"{task.actor.name} hangs"
+        self.task = self.journal.actor = None
+        if task.process.status is not None:
+            self.tasks.remove(task)
 
     def advance(self, seconds):
         """Moves the clock, and deletes what has expired, as the end of any other flow would."""
         self.collect_results()
-        self.broker.advance(max(0.0, seconds))
+        self.kernel.now += max(0.0, seconds)  # Every other process is stopped.
         results_module.results(self.root.queue).clean()
 
-    def tolerable(self, seconds, deliveries):
+    def tolerable(self, seconds, offers):
         """Limits a delay to two hours if it concerns the event that starts the flow. Its id is deduplicated only for
         as long as the result is kept, so a later copy would rightly start another flow."""
-        starts = any(each.message.id == self.root.id and h.RUNNER not in each.message.headers for each in deliveries)
+        starts = any(each.message.id == self.root.id and h.RUNNER not in each.message.headers for each in offers)
         return min(seconds, 2 * HOUR) if starts else seconds
 
     def collect_results(self):
@@ -256,37 +286,24 @@ class World:
             ):
                 flow.done, flow.result = True, status.result
 
-    # In a process
+    # In a task
 
-    def attempt(self, delivery):
-        actor = self.journal.actor
-        try:
-            try:
-                verdict = self.consumer.consume(delivery)
-            except (BrokerError, Retry):  # An extension's hook has raised, which ends a real executor.
-                verdict = self.consumer.after_crash(delivery)
-            if isinstance(verdict, Bury):
-                self.tick()
-                for flow in self.journal.flows.values():
-                    if flow.id == delivery.message.id:
-                        flow.deaths.append(time.time())
-                self.consumer.call_hooks(delivery, verdict)
-            self.tick()
-        except Killed:
-            if getattr(actor.killed, "executor", False):
-                self.consumer.settle(delivery, self.consumer.after_crash(delivery))
-            else:
-                self.consumer.give_back(delivery)
-        else:
-            self.consumer.settle(delivery, verdict)
-        finally:
-            self.consumer.held.remove(delivery)
+    def consume(self):
+        self.task.consumer = WatchedConsumer(self, self.task.offer)
+        self.task.consumer.run()
+
+    def suspend(self):
+        """Stops the calling process until the world resumes its task."""
+        self.task.stopped = current().process
+        self.task.stopped.signal(signal.SIGSTOP)
+        self.turn_over.wake()
+        current().sleep(0.0)
 
     def statement(self, statement, values, changes):
         if not changes:
-            if self.process is not None:
+            if self.task is not None:
                 self.yield_turn()
-                if self.process.actor.offline:
+                if self.task.actor.offline:
                     raise _error(BrokerError, permanent=True)
             return self.table(statement, values, changes)
 
@@ -298,27 +315,23 @@ class World:
 
         return self.write(partial(_error, BrokerError), change)
 
-    def look_in_hand(self, queue, event_id):
-        held = any((each.queue, each.message.id) == (queue, event_id) for each in self.consumer.held)
-        return InHand(True, 1, "", None) if held else None
-
-    def publish(self, original, queue, messages, delay, timeout):
+    def publish(self, queue, messages, delay, timeout):
         def error(permanent=False):
             kind = NotPublished if permanent else PublishUnknown
             return _error(kind, [each.id for each in messages], permanent=permanent)
 
         def send():
-            original(queue, messages, delay, timeout)
+            self.broker.put(queue, messages, delay)
             self.journal.note(f"  publishes to {queue}, in {delay:.0f} s: {[each.id for each in messages]}")
 
         self.write(error, send)
 
     def write(self, error, act, *args, **kwargs):
         """Calls ``act``, which changes something in the broker. ``error`` returns the exception for a fault."""
-        if self.process is None:
+        if self.task is None:
             return act(*args, **kwargs)
         self.tick()
-        if self.process.actor.offline:
+        if self.task.actor.offline:
             raise error(permanent=True)
         result = act(*args, **kwargs)
         if isinstance(self.due(), LostAnswer):
@@ -328,37 +341,36 @@ class World:
         return result
 
     def tick(self):
-        """Lets the incident that is due happen to the current process, or lets other processes run."""
-        self.journal.check_alive()
-        actor, delivery = self.process.actor, self.processes[self.process]
+        """Lets the incident that is due happen to the current task, or lets other tasks run."""
+        task = self.task
         match self.due():
             case Crash() as crash:
-                actor.killed = crash
+                task.actor.killed = True
                 self.journal.crashes += 1
                 self.take_incident()
-                raise Killed
+                if not crash.executor:
+                    task.process.signal(signal.SIGKILL)
+                exit_process(-signal.SIGKILL)
             case Outage():
-                actor.offline = actor.was_offline = True
+                task.actor.offline = task.actor.was_offline = True
                 self.take_incident()
-            case Twice(seconds=seconds) if delivery is not None:
-                self.consumer.duplicate(delivery, self.tolerable(seconds, [delivery]))
+            case Twice(seconds=seconds) if task.offer is not None:
+                self.network.duplicate(task.offer, self.tolerable(seconds, [task.offer]))
                 self.take_incident()
-                self.process.suspend()
+                self.suspend()
             case Stop():
-                actor.stopping = True
-                if delivery is not None:
-                    self.consumer.stop(delivery)
+                task.actor.stopping = True
+                if task.consumer is not None:
+                    task.consumer.stop_worker()
                 self.take_incident()
         self.yield_turn()
         self.ticks += 1
         self.all_ticks += 1
 
     def yield_turn(self):
-        self.journal.check_alive()
         operator_is_due = self.due() is not None and not isinstance(self.due(), (*FAULTS, Stop))
         if operator_is_due or self.journal.violations or self.dice.random() < self.switching:
-            self.process.suspend()
-            self.journal.check_alive()
+            self.suspend()
 
     # Incidents
 
@@ -388,8 +400,8 @@ class World:
                 self.pause(incident.seconds)
 
     def pause(self, seconds):
-        limit = self.tolerable(seconds, self.consumer.waiting())
-        self.advance(min(limit, 2 * HOUR) if self.processes else limit)  # No process is frozen for weeks.
+        limit = self.tolerable(seconds, self.network.waiting())
+        self.advance(min(limit, 2 * HOUR) if self.tasks else limit)  # No process is frozen for weeks.
 
     def notify(self, flow, incident):
         deadlines = [at for where, at in self.journal.deadlines.items() if where not in self.journal.outcomes]
@@ -407,13 +419,16 @@ class World:
     def cancel(self, flow):
         """Cancels a flow from a process of its own. The operator tries again if that fails."""
 
+        def try_again():
+            if task.process.status != 0:
+                flow.perhaps_cancelled = True
+                self.incidents.appendleft(Cancel(flow=[*known()].index(flow)))
+
         def act():
             try:
                 answer = cancel_event(flow.queue, flow.id)
-            except (Killed, BrokerError):
-                flow.perhaps_cancelled = True
-                self.incidents.appendleft(Cancel(flow=[*known()].index(flow)))
-                return
+            except BrokerError:
+                exit_process(1)
             self.journal.note(f"cancel_event({flow.id}) returns {answer}")
             flow.perhaps_cancelled |= answer is None
             if answer and flow.cancelled is None:
@@ -425,9 +440,10 @@ class World:
             return (each for each in self.journal.flows.values() if each.id is not None)
 
         first = flow.cancelled is None and not flow.perhaps_cancelled and not flow.compensates and flow is self.root
-        must_succeed = first and not self.processes and event_status(flow.queue, flow.id).state == "waiting"
-        process, started = self.start(act), self.started
-        self.resume(process)
+        must_succeed = first and not self.tasks and event_status(flow.queue, flow.id).state == "waiting"
+        task, started = self.start(act), self.started
+        task.process.on_exit.append(try_again)
+        self.resume(task)
 
     def letters(self):
         return [letter for name in self.broker.queues() for letter in self.broker.queue(name).dead]

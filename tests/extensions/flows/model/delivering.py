@@ -1,0 +1,208 @@
+"""Hands one event at a time to a real consumer, so that the world decides which event runs when.
+
+Each delivery gets a simulated process with Postroom's ``InlineConsumer``, which ends when the event is settled. No
+consumer is ever idle, so the clock can skip weeks. The pool of executors and its time limits are not part of this.
+"""
+
+import asyncio
+import os
+import time
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from functools import cache
+
+from postroom import Retry
+from postroom.brokers.memory import MemorySession, QueuedEvent, copied
+from postroom.consumer.inline import InlineConsumer
+from postroom.consumer.log import Log
+from postroom.errors import BrokerError
+from postroom.executor.executor import declaration_of
+from postroom.executor.protocol import Failed
+from postroom.queues import registry
+from postroom.runtime.worker_loop import WorkerLoop, current_loop
+from postroom.wire import headers as h
+from testbed.simulation.kernel import Process, current
+
+
+@dataclass(eq=False)
+class Offer:
+    """An event in the broker, with the name of its queue."""
+
+    queue: str
+    event: QueuedEvent
+
+    @property
+    def message(self):
+        return self.event.message
+
+    @property
+    def identity(self):
+        """What is equal for all copies of an event."""
+        return self.queue, self.message.id, self.message.body, self.message.headers.get(h.RUNNER)
+
+
+class Network:
+    """Says which events the broker can deliver. It can hold an event up, or deliver it twice."""
+
+    def __init__(self, broker):
+        self.broker = broker
+        self._not_before = {}
+        self._copies = set()
+        """Copies that may run beside the original even in an ordered queue, as after a lost claim."""
+
+    def offers(self):
+        """Returns the events that may be delivered now, oldest first."""
+        found = [
+            Offer(name, event)
+            for name in self.broker.queues()
+            for event in self._deliverable(name)
+            if self._not_before.get(event, 0) <= self.broker.clock()
+        ]
+        return sorted(found, key=lambda each: each.event.place[1])
+
+    def _deliverable(self, name):
+        """Returns the copies, and the events that the broker gives to as many sessions, of which each takes one."""
+        queue, sessions, taken = self.broker.queue(name), list(self.broker.sessions), []
+        ready = list(queue.ready)
+        for _ in ready:
+            self.broker.sessions.append(session := Session(self.broker, None, None))
+            session.subscribe(name, 1)
+            session._take(name, queue)
+            taken += session.held[name].values()
+        queue.ready, self.broker.sessions[:] = ready, sessions
+        return [event for event in ready if event in taken or event in self._copies]
+
+    def waiting(self):
+        """Returns all events that are ready or delayed."""
+        queues = {name: self.broker.queue(name) for name in self.broker.queues()}
+        return [Offer(name, event) for name, queue in queues.items() for event in (*queue.ready, *queue.delayed)]
+
+    def next_due(self):
+        """Returns when the next event becomes available, or None if no event is left."""
+        times = [max(each.event.since, self._not_before.get(each.event, 0)) for each in self.waiting()]
+        return min((each for each in times if each > self.broker.clock()), default=min(times, default=None))
+
+    def hold_up(self, offer, seconds):
+        self._not_before[offer.event] = self.broker.clock() + seconds
+
+    def duplicate(self, offer, seconds):
+        if seconds:
+            self.broker.put(offer.queue, [offer.message], seconds)
+        else:
+            copy = QueuedEvent(offer.event.place, copied(offer.message), offer.event.since)
+            self._copies.add(copy)
+            self.broker.queue(offer.queue).push(copy)
+
+
+class Session(MemorySession):
+    """A session that takes no event by itself."""
+
+    def wake(self):
+        pass
+
+
+class WatchedSession(Session):
+    """The session of a ``WatchedConsumer``."""
+
+    consumer: "WatchedConsumer"
+
+    async def receive(self, offer):
+        self._broker.sessions.append(self)
+        current().process.on_exit.append(self.crash)
+        self._broker.queue(offer.queue).ready.remove(offer.event)
+        self._listener.delivered([self.hand_out(offer.queue, offer.event)])
+
+    def ask(self, question):
+        """Answers at once, because the world may have stopped the consumer's process."""
+        answer = Future()
+        answer.set_result(self._listener.asked(question))
+        return answer
+
+    async def note(self, delivery, headers):
+        self._loop.call_soon(self.consumer.stop_if_retrying)
+        return await super().note(delivery, headers)
+
+    async def bury(self, delivery, headers):
+        """Fails during an outage, which then ends."""
+        world = self.consumer.world
+        world.tick()
+        if not world.journal.actor.offline:
+            return await super().bury(delivery, headers)
+        self._listener.lost("the broker does not answer")
+        self._loop.call_later(0.01, self._reconnect, delivery)
+        return False
+
+    def _reconnect(self, delivery):
+        self.consumer.world.journal.actor.offline = False
+        event = super()._release(delivery)
+        event.returns += 1
+        self._listener.regained()
+        self._listener.delivered([self.hand_out(delivery.queue, event)])
+
+    def _release(self, delivery):
+        self._loop.call_soon(os._exit, 0)
+        return super()._release(delivery)
+
+
+class WatchedConsumer(InlineConsumer):
+    """Tells the world what it does. Its worker runs in a process of its own, which can die as an executor can."""
+
+    def __init__(self, world, offer):
+        loop = asyncio.new_event_loop()
+        loop.set_exception_handler(lambda _, context: world.journal.require(False, f"the consumer fails: {context}"))
+        super().__init__(world.broker, loop, loop.run_until_complete, Log(prints=False))
+        self.world = world
+        self.offer = offer
+        self.deliveries.session.consumer = self
+        current().process.on_exit.append(self._scoreboard.close)
+
+    def run(self):
+        self.serve([_declaration(self.offer.queue)])
+        self._wait(self.deliveries.session.receive(self.offer))
+        super().run()
+
+    def stop_worker(self):
+        for report in self.reports.values():
+            report.runner.stopping.set()
+
+    def stop_if_retrying(self):
+        """Leaves a retry in place to the next consumer, which comes when the retry is due."""
+        order = self.deliveries.queues[self.offer.queue].order
+        for event in order.retrying if order is not None else ():
+            self.world.network.hold_up(self.offer, event.verdict.delay)
+            self.stop()
+
+    def consume(self, queue, events):
+        def execute():
+            # A hook of an extension may raise during a fault, which ends a real executor too.
+            with suppress(BrokerError, Retry), ExitStack() as stack:
+                if self.start(queue.name).runner.kind.is_async:
+                    current_loop.set(stack.enter_context(closing(WorkerLoop())))
+                InlineConsumer.consume(self, queue, events)
+            self.world.tick()
+
+        parent = current().process
+        executor = Process(parent.kernel, "executor", execute, parent, parent.environment)
+        executor.dies_with_parent = True
+        if executor.wait() != 0 or not self.outcomes:
+            self.outcomes.clear()
+            self._loop.call_soon(self.settlement.crashed, *events, "was killed")
+        for _, outcome, _ in self.outcomes:
+            if isinstance(outcome, Failed):
+                self.world.journal.note(f"ends with {outcome.kind}: {outcome.error}")
+
+    async def _on_buried(self, event, headers):
+        for flow in self.world.journal.flows.values():
+            if flow.id == event.message.id:
+                flow.deaths.append(time.time())
+        await super()._on_buried(event, headers)
+
+    def buried(self, event, errors):
+        journal = self.world.journal
+        journal.require(journal.actor.offline or not errors, f"on_buried has raised {errors!r}")
+
+
+@cache
+def _declaration(queue):
+    return declaration_of(registry.assignments()[queue])
