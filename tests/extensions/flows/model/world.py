@@ -391,7 +391,9 @@ class World:
             case Cancel():
                 self.cancel(flows[incident.flow % len(flows)])
             case Requeue() if letters := self.letters():
-                self.requeue(letters[incident.letter % len(letters)].id, incident.repair)
+                letter = letters[incident.letter % len(letters)]
+                if self.journal.faults or not self.is_queued_again(letter):
+                    self.requeue(letter.id, incident.repair)
             case Deploy():
                 self.deployed = True
             case Late():
@@ -447,6 +449,11 @@ class World:
 
     def letters(self):
         return [letter for name in self.broker.queues() for letter in self.broker.queue(name).dead]
+
+    def is_queued_again(self, letter):
+        """Returns whether a requeued flow has published the item of this dead letter again. A requeue of the letter
+        would rightly run it once more, but without a fault the journal expects a requeue between any two runs."""
+        return any((each.queue, each.message.id) == (JOBS, letter.id) for each in self.network.waiting())
 
     def requeue(self, event_id, repair):
         self.journal.note(f"requeues {event_id}")
