@@ -59,11 +59,16 @@ class Interpreter:
         self.repairable = []
         self.endings = {}
         self.visited = set()
+        self.cancelled_earlier = set()
 
     def check(self):
         self.flow("f", abandoned=False)
         for where, executions in self.journal.executions.items():
-            assert not executions or where in self.visited, f"the step {where} has run, but the program skips it"
+            # A step that has only failed so far is left if the flow is cancelled at a step that a deploy has added.
+            is_left = where.rpartition("/")[0] in self.cancelled_earlier and not any(e.returned for e in executions)
+            assert not executions or where in self.visited or is_left, (
+                f"the step {where} has run, but the program skips it"
+            )
         for name, flow in self.journal.flows.items():
             assert not flow.started or name in self.endings, f"the child {name} has run, but the program skips it"
 
@@ -167,6 +172,8 @@ class Call:
         if node.patched and not self.journal.outcomes.get(f"{where}.patched"):
             return
         self.interpreter.visited.add(where)
+        if self.journal.outcomes.get(where) == CANCELLED:
+            self.interpreter.cancelled_earlier.add(self.name)
         if where in self.journal.outcomes:
             self.operation(Step(node.function), where)
 
