@@ -375,6 +375,8 @@ def result(round: Round) -> Findings:
     for event in round.events:
         if event.workload.keep_results and reasons.exists(round, event) and not event.may_be_cancelled:
             right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
+            if event.workload.once and event.requeues and reasons.for_a_crash(round, event):
+                right += [("unknown", None)] * bool(right)  # it was buried after its commit, which cost its result
             status = round.state.results.get(event.id)
             if right and status not in right:
                 yield f"its status is {status}, not {right[0]}", [event]

@@ -150,6 +150,9 @@ def flow_cancel(round: Round) -> Findings:
             continue
         if reasons.for_a_second_start(round, flow):
             continue
+        last = flow.steps.get(Step(flow.id, (len(flow.operations) - 1,)), [])
+        if flow.status == "done" and any(run.at < flow.cancelled.at for run in last):
+            continue  # it had no step left
         if flow.status != "unknown":
             yield f"it was cancelled, but its status is {flow.status!r}", [flow]
         children = [(place, each.operations) for place, each in walk(flow.operations) if each.kind == "child"]

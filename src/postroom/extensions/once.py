@@ -54,7 +54,7 @@ class Once(Extension):
                 return handler(attempt)
             # Another program may have published an id without its job.
             ids = [id_for_job(its.queue.job, event.id) for event in attempt.events]
-            return inbox.recording(ids, partial(_run_new, blocking, attempt))
+            return inbox.recording(ids, partial(_run_new, blocking, attempt, its.options.keep_results))
 
         if bridge is None:
             return run_once
@@ -132,7 +132,7 @@ def _database(queue: str) -> ApplicationDatabase:
     return database
 
 
-def _run_new(handler: Handler, attempt: Attempt, new: list[int]) -> Any:
+def _run_new(handler: Handler, attempt: Attempt, keep_results: float | None, new: list[int]) -> Any:
     """Runs the worker with the events at these indexes, and skips the others."""
     if len(new) == len(attempt.events):
         return handler(attempt)
@@ -140,6 +140,10 @@ def _run_new(handler: Handler, attempt: Attempt, new: list[int]) -> Any:
         text = "%s %s was consumed before: it is acknowledged without running again"
         log.info(text, attempt.queue, attempt.events[index].id)
     if not new:
+        if keep_results:
+            from .results.discarded import note_skipped  # most workers keep no results
+
+            note_skipped(attempt.queue, attempt.events[0].id, keep_results)
         return None
     rest = structs.replace(
         attempt,

@@ -234,8 +234,9 @@ class _Erasure:
         store = store_of(self._broker)
         # Consumers still buffer their latest attempts, also those of the events that were just cancelled. One that
         # has only just started has not yet said so in the history.
-        is_buffered = self._has_consumers or any(gap.kind == "pending" for gap in store.gaps())
-        if self._delete and store.keeps_details and is_buffered:
+        if self._delete and (
+            self._has_consumers or (store.keeps_details and any(gap.kind == "pending" for gap in store.gaps()))
+        ):
             time.sleep(2 * WRITE_INTERVAL)
         for attempt in store.erase(partial(in_attempt, self._value), dry_run=not self._delete):
             self.report.counts[f"attempts in the history of {attempt.queue}"] += 1

@@ -26,6 +26,16 @@ def note_discarded(queue: str, event_id: str, reason: str, seconds: float, repla
         log.warning("%s %s has ended without a result, which cannot be recorded: %s", queue, event_id, error)
 
 
+def note_skipped(queue: str, event_id: str, seconds: float) -> None:
+    """Corrects the row of a dead letter that ``once=True`` has skipped after a requeue. An event is buried although
+    its transaction has committed if its executor dies right then. The burial has replaced its result."""
+    stored = results_beside(broker(), queue)
+    row = None if stored is None else stored.one(event_id)
+    if row is not None and row.state == ResultState.BURIED and not is_noted(row):
+        reason = "it was skipped after a requeue, because it had been consumed or cancelled before"
+        note_discarded(queue, event_id, reason, seconds, row.at)
+
+
 def is_noted(row: Row) -> bool:
     """Returns whether ``note_discarded`` has written this row."""
     return row.state == ResultState.BURIED and row.source == _SOURCE
