@@ -13,6 +13,7 @@ import pytest
 
 from testbed import mariadb, pgbouncer, postgres, rabbit
 from testbed.database import Database, DatabaseServer, sqlite_database
+from tests.consumer import simulated
 from tests.django_projects import collection
 from tests.project import Project
 
@@ -24,6 +25,7 @@ SHARED_NODE = pytest.StashKey[rabbit.RabbitNode]()
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(collection)
+    config.pluginmanager.register(simulated)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -202,7 +202,8 @@ class Process:
 class Kernel:
     """Runs one thread at a time, and moves the clock to whichever is due next.
 
-    ``digest`` is a checksum of all steps with their times. ``lines`` has the output of all processes."""
+    ``digest`` is a checksum of all steps with their times. ``output`` has what the processes have written, and
+    ``lines`` has the same with times, and with what has happened to them."""
 
     def __init__(self, seed: int) -> None:
         self.now = BOOT
@@ -215,6 +216,7 @@ class Kernel:
         self.traps: list[Callable[[Process, str], bool]] = []
         self.digest = 0
         self.lines: list[str] = []
+        self.output: list[tuple[Process, str]] = []
 
     def run(self, first: Process, seconds: float) -> None:
         """Runs until ``first`` has ended. Raises TimeoutError after so many virtual ``seconds``."""
@@ -262,6 +264,10 @@ class Kernel:
         """Calls ``act`` in the machine's first process, which no fault strikes."""
         Thread(self.processes[FIRST_PID], lambda: (current().sleep(seconds), act()))
 
+    def write(self, process: Process, text: str) -> None:
+        self.output.append((process, text))
+        self.log(process, text)
+
     def log(self, process: Process, text: str) -> None:
         self.lines.append(f"{self.now - BOOT:8.3f} {process}: {text}")
 
@@ -274,7 +280,7 @@ class _Output(io.TextIOBase):
 
     def write(self, text: str) -> int:
         if text.strip():
-            self._process.kernel.log(self._process, text.rstrip())
+            self._process.kernel.write(self._process, text.rstrip())
         return len(text)
 
 

@@ -63,6 +63,7 @@ def install(kernel: Kernel, seed: int) -> None:
             os: {
                 "environ": _Environment(),
                 "getpid": lambda: current().process.pid,
+                "getppid": lambda: (current().process.parent or current().process).pid,
                 "getpgid": lambda pid: pid,
                 "kill": programs.kill,
                 "killpg": programs.kill,
@@ -140,7 +141,7 @@ class _Environment(MutableMapping[str, str]):
 def _log(logger: logging.Logger, record: logging.LogRecord) -> None:
     """Bypasses the handlers, of which every process adds its own to the same loggers."""
     thread = current()
-    thread.kernel.log(thread.process, f"{record.levelname} {logging.Formatter().format(record)}")
+    thread.kernel.write(thread.process, f"{record.levelname.lower()} {logging.Formatter().format(record)}")
 
 
 def _nothing(*arguments: object, **keywords: object) -> None:

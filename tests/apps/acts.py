@@ -267,6 +267,7 @@ ACTS: dict[str, Callable[[Act], object]] = {
     "os._exit": lambda event: os._exit(4),
     "segfault": lambda event: ctypes.string_at(0),
     "kill": lambda event: os.kill(os.getpid(), signal.SIGKILL),
+    "kill later": lambda event: (time.sleep(3), os.kill(os.getpid(), signal.SIGKILL)),
     "kill all": kill_all,
     "fork": fork,
     "fork and go on": fork_and_go_on,

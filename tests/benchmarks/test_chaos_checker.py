@@ -7,9 +7,9 @@ import pytest
 from benchmarks.soaks.chaos import report
 from benchmarks.soaks.chaos.checker import check
 from benchmarks.soaks.chaos.history import (
-    CRASH,
     ADA,
     BYSTANDERS,
+    CRASH,
     Alive,
     Answer,
     Began,

@@ -103,3 +103,19 @@ def test_a_task_that_outlasts_a_given_grace_is_not_run_again(local: Project) -> 
     with shop.worker():
         shop.until(shop.dead)
     assert shop.records() == [["started", "plain"]]
+
+
+def test_an_event_is_not_blamed_for_a_task_that_crashes_beside_it(simulated, monkeypatch) -> None:
+    from tests.apps.celery_tasks import work
+
+    monkeypatch.setenv("POSTROOM_CELERY", "tests.apps.celery_tasks:app")
+    simulated.publish("payments", {"do": "gate", "n": "neighbour"})
+    simulated.consumer("--all", "--processes", "1", "--threads", "4", app="tests.apps.celery_tasks")
+    simulated.until(lambda: simulated.ns("begin"))
+    task = work.delay(do="kill", n="killer")
+    simulated.until(lambda: "another is started" in simulated.log())
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("payments") and simulated.empty("celery.celery"))
+    assert simulated.reasons("payments") == {}
+    assert simulated.reasons("celery.celery").keys() == {task.id}
+    assert (simulated.ns("begin"), simulated.ns()) == (["neighbour", "killer", "neighbour"], ["neighbour"])

@@ -139,3 +139,13 @@ def test_an_argument_cannot_forge_a_record_of_celery(local: Project) -> None:
         shop.until(lambda: "raised unexpected" in shop.log())
     assert "ValueError: ada\n    forged\\r\\x1b" in shop.log()
     assert "\nforged" not in shop.log()
+
+
+def test_tasks_go_on_when_the_events_of_a_schedule_use_up_max_tasks_per_child(simulated, monkeypatch) -> None:
+    from tests.apps.celery_tasks import app
+
+    monkeypatch.setenv("POSTROOM_CELERY", "tests.apps.celery_tasks:app")
+    app.conf.update(worker_max_tasks_per_child=3, beat_schedule={"work": {"task": "work", "schedule": 1.0}})
+    simulated.consumer("--all", "-c", "1", app="tests.apps.celery_tasks")
+    simulated.until(lambda: len(simulated.ns()) >= 20, seconds=25)
+    assert max(Counter(effect["pid"] for effect in simulated.effects("end")).values()) <= 3

@@ -117,9 +117,11 @@ class Stage:
         eventually(condition, self._told, seconds)
 
     def _told(self) -> str:
+        return f"the last effects:\n{self._last_effects()}\nthe logs:\n{self.log()[-8000:]}"
+
+    def _last_effects(self) -> str:
         path = self.folder / "effects"
-        effects = path.read_text()[-3000:] if path.exists() else ""
-        return f"the last effects:\n{effects}\nthe logs:\n{self.log()[-8000:]}"
+        return path.read_text()[-3000:] if path.exists() else ""
 
     def stop(self, process: Process) -> int:
         """SIGTERM; the exit status."""

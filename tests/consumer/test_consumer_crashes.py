@@ -8,6 +8,7 @@ import pytest
 
 from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children, kill
 
 
@@ -193,3 +194,15 @@ def test_a_suspect_whose_consumer_dies_while_it_runs_is_blamed(anywhere: Stage, 
     stage.until(lambda: stage.dead("plain"))
     assert stage.reasons("plain") == {bad: "it killed 2 executors; the last ended together with its consumer"}
     assert stage.ns("begin") == [1]
+
+
+def test_a_crash_in_a_recycled_executor_is_counted_and_logged(simulated: SimulatedStage) -> None:
+    """The event outlasts the start of the next executor, so its own has been told to stop when it crashes."""
+    (bad,) = simulated.publish("once_each", {"do": "kill later", "n": "bad"})
+    simulated.publish("once_each", {"n": "good"})
+    simulated.consumer("--queue", "once_each", app="tests.apps.pooled")
+    simulated.until(lambda: simulated.empty("once_each") or simulated.ns("begin").count("bad") > 1)
+    assert (simulated.ns("begin"), simulated.ns()) == (["bad", "good"], ["good"])
+    assert simulated.reasons("once_each").keys() == {bad}
+    assert simulated.dead("once_each")[0].headers[h.CRASHES] == 1
+    assert simulated.log().count("was killed by signal SIGKILL (out of memory?); another is started") == 1

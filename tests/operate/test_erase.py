@@ -16,7 +16,7 @@ from postroom.brokers.base import EventState
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from postroom.history.recorder import WRITE_INTERVAL, Kept, Recorder
-from postroom.history.store import store_of
+from postroom.history.store import HistoryStore, store_of
 from postroom.matching import Value
 from postroom.operate.contents import kept_rows
 from postroom.operate.erase import erase
@@ -172,3 +172,22 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     assert table is not None
     stored = b"".join(each.row.body for each in kept_rows(table))
     assert (stored.count(b'"ada@'), stored.count(b'"nada@')) == (0, 3)
+
+
+def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simulated, monkeypatch):
+    """Until its first write, which takes a while here, the history does not know that a consumer buffers attempts."""
+    append = HistoryStore.append
+    monkeypatch.setattr(HistoryStore, "append", lambda *arguments: time.sleep(0.3) or append(*arguments))
+    monkeypatch.setenv("POSTROOM_HISTORY", f"sqlite:///{simulated.folder}/history.db")
+    simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
+    consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2, seconds=1)
+    assert "pending" not in [gap.kind for gap in store_of(simulated.broker).gaps()]
+    report = erase(simulated.broker, Value("ada-4711"), delete=True)
+    assert report.left == []
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("orders"))
+    assert simulated.stop(consumer) == 0
+    assert len(store_of(simulated.broker).find(value="other")) == 1
+    assert store_of(simulated.broker).find(value="ada-4711") == []
+    assert erase(simulated.broker, Value("ada-4711"), delete=False).counts == {}
