@@ -158,6 +158,7 @@ class Process:
         if parent is not None:
             parent.children.append(self)
         self.main = Thread(self, main)
+        self.main.handle.name = "MainThread"
 
     def __str__(self) -> str:
         return f"{self.name} {self.pid}"

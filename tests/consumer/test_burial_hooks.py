@@ -4,7 +4,8 @@ import os
 import signal
 
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage, alive, children, kill
+from tests.consumer.simulated import SimulatedStage
+from tests.consumer.stage import Stage, kill
 
 APP = "tests.apps.buried"
 
@@ -37,68 +38,66 @@ def test_it_is_called_for_every_reason(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_the_dead_letter_is_stored_afterwards(stage: Stage) -> None:
+def test_the_dead_letter_is_stored_afterwards(simulated: SimulatedStage) -> None:
     """If the consumer is killed before, another one gives the event up again."""
-    (event,) = stage.publish("plain", {"do": "fail", "hook": "gate"})
-    consumer = stage.consumer("--queue", "plain", app=APP)
-    stage.until(lambda: stage.effects("buried"))
-    assert stage.dead("plain") == []
-    executors = children(consumer.pid)
+    (event,) = simulated.publish("plain", {"do": "fail", "hook": "gate"})
+    consumer = simulated.consumer("--queue", "plain", app=APP)
+    simulated.until(lambda: simulated.effects("buried"))
+    assert simulated.dead("plain") == []
+    executors = simulated.children(consumer.pid)
     kill(consumer.pid)
-    stage.until(lambda: not any(alive(pid) for pid in executors))
-    assert stage.effects("told") == []
-    stage.open_gate()
-    stage.consumer("--queue", "plain", app=APP)
-    stage.until(lambda: [letter.id for letter in stage.dead("plain")] == [event])
-    assert {letter["n"] for letter in stage.effects("told")} == {event}
+    simulated.until(lambda: not any(simulated.alive(pid) for pid in executors))
+    assert simulated.effects("told") == []
+    simulated.open_gate()
+    simulated.consumer("--queue", "plain", app=APP)
+    simulated.until(lambda: [letter.id for letter in simulated.dead("plain")] == [event])
+    assert {letter["n"] for letter in simulated.effects("told")} == {event}
 
 
-def test_in_process(stage: Stage) -> None:
-    (event,) = stage.publish("plain", {"do": "fail"})
-    consumer = stage.consumer("--queue", "plain", "--in-process", app=APP)
-    stage.until(lambda: [letter.id for letter in stage.dead("plain")] == [event])
-    assert [letter["n"] for letter in stage.effects("told")] == [event]
-    assert "ValueError: this function is broken" in stage.log(consumer)
-    assert stage.stop(consumer) == 0
+def test_in_process(simulated: SimulatedStage) -> None:
+    (event,) = simulated.publish("plain", {"do": "fail"})
+    consumer = simulated.consumer("--queue", "plain", "--in-process", app=APP)
+    simulated.until(lambda: [letter.id for letter in simulated.dead("plain")] == [event])
+    assert [letter["n"] for letter in simulated.effects("told")] == [event]
+    assert "ValueError: this function is broken" in simulated.log(consumer)
+    assert simulated.stop(consumer) == 0
 
 
-def test_it_is_called_again_if_its_process_ends(stage: Stage) -> None:
-    (event,) = stage.publish("plain", {"do": "fail", "hook": "crash once"})
-    consumer = stage.consumer("--queue", "plain", app=APP)
-    stage.until(lambda: stage.dead("plain"))
-    assert [letter["n"] for letter in stage.effects("buried")] == [event, event]
-    assert [letter["n"] for letter in stage.effects("told")] == [event]
-    assert stage.stop(consumer) == 0
+def test_it_is_called_again_if_its_process_ends(simulated: SimulatedStage) -> None:
+    (event,) = simulated.publish("plain", {"do": "fail", "hook": "crash once"})
+    consumer = simulated.consumer("--queue", "plain", app=APP)
+    simulated.until(lambda: simulated.dead("plain"))
+    assert [letter["n"] for letter in simulated.effects("buried")] == [event, event]
+    assert [letter["n"] for letter in simulated.effects("told")] == [event]
+    assert simulated.stop(consumer) == 0
 
 
-def test_one_that_hangs_holds_up_nothing(stage: Stage) -> None:
+def test_one_that_hangs_holds_up_nothing(simulated: SimulatedStage) -> None:
     """Its process is killed after a while. Other events run meanwhile, and the next dead letter is not affected."""
-    (hangs,) = stage.publish("plain", {"do": "fail", "hook": "hang"})
-    command = ["process_queue", "--queue", "plain", "--app", APP]
-    impatient = "from postroom.consumer import burial_hooks; burial_hooks.HOOK_TIMEOUT = 3.0"
-    consumer = stage.start("-c", f"{impatient}; from postroom.cli.main import main; main({command})")
-    stage.until(lambda: stage.effects("buried"))
-    next_one, _ = stage.publish("plain", {"do": "fail"}, {"n": 1})
-    stage.until(lambda: stage.ns() == [1])
-    assert stage.effects("told") == []
-    assert stage.dead("plain") == []
-    stage.until(lambda: {letter.id for letter in stage.dead("plain")} == {hangs, next_one}, PATIENCE)
-    stage.until(lambda: [letter["n"] for letter in stage.effects("told")] == [next_one])
-    assert f"plain {hangs}: on_buried has run for 3 s, so it is killed" in stage.log(consumer)
-    assert stage.stop(consumer) == 0
+    (hangs,) = simulated.publish("plain", {"do": "fail", "hook": "hang"})
+    consumer = simulated.consumer("--queue", "plain", app=APP)
+    simulated.until(lambda: simulated.effects("buried"))
+    next_one, _ = simulated.publish("plain", {"do": "fail"}, {"n": 1})
+    simulated.until(lambda: simulated.ns() == [1])
+    assert simulated.effects("told") == []
+    assert simulated.dead("plain") == []
+    simulated.until(lambda: {letter.id for letter in simulated.dead("plain")} == {hangs, next_one}, PATIENCE)
+    simulated.until(lambda: [letter["n"] for letter in simulated.effects("told")] == [next_one])
+    assert f"plain {hangs}: on_buried has run for 10 s, so it is killed" in simulated.log(consumer)
+    assert simulated.stop(consumer) == 0
 
 
-def test_an_event_that_is_given_up_while_its_consumer_stops(stage: Stage) -> None:
+def test_an_event_that_is_given_up_while_its_consumer_stops(simulated: SimulatedStage) -> None:
     """It becomes a dead letter after the function, or it is still in its queue if there was no time for that."""
-    (event,) = stage.publish("last", {})
-    consumer = stage.consumer("--queue", "last", app=APP)
-    stage.until(lambda: stage.effects("begin"))
+    (event,) = simulated.publish("last", {})
+    consumer = simulated.consumer("--queue", "last", app=APP)
+    simulated.until(lambda: simulated.effects("begin"))
     os.kill(consumer.pid, signal.SIGTERM)
-    stage.until(lambda: "stopping: 1 in hand" in stage.log(consumer))
-    stage.open_gate()
+    simulated.until(lambda: "stopping: 1 in hand" in simulated.log(consumer))
+    simulated.open_gate()
     assert consumer.wait(PATIENCE) == 0
-    dead = [letter.id for letter in stage.dead("last")]
+    dead = [letter.id for letter in simulated.dead("last")]
     assert (
-        dead == [letter["n"] for letter in stage.effects("told")] == [event]
-        or stage.broker.figures("last").ready == 1
+        dead == [letter["n"] for letter in simulated.effects("told")] == [event]
+        or simulated.broker.figures("last").ready == 1
     )

@@ -4,6 +4,7 @@ import pytest
 
 from postroom.brokers.questions import Cancelling
 from postroom.wire import headers as h
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 
@@ -36,15 +37,15 @@ def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> Non
 
 
 @pytest.mark.parametrize("do", ["sleep", "in C"])
-def test_a_cancelled_event_can_be_kept_as_a_dead_letter(stage: Stage, do: str) -> None:
-    (event,) = stage.publish("plain", {"do": do, "n": 1})
-    stage.consumer("--queue", "plain", "--grace", "0.5")
-    stage.until(lambda: stage.ns("begin"))
-    assert stage.broker.cancel_in_hand("plain", event, Cancelling.BURY)
-    stage.until(lambda: stage.dead("plain"))
-    (letter,) = stage.dead("plain")
+def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStage, do: str) -> None:
+    (event,) = simulated.publish("plain", {"do": do, "n": 1})
+    simulated.consumer("--queue", "plain", "--grace", "0.5")
+    simulated.until(lambda: simulated.ns("begin"))
+    assert simulated.broker.cancel_in_hand("plain", event, Cancelling.BURY)
+    simulated.until(lambda: simulated.dead("plain"))
+    (letter,) = simulated.dead("plain")
     assert letter.id == event
-    assert "it was cancelled" in stage.reasons("plain")[event]
+    assert "it was cancelled" in simulated.reasons("plain")[event]
     assert do == "in C" or "in act" in h.text(letter.headers, h.TRACEBACK)
 
 
@@ -57,25 +58,25 @@ def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: S
     stage.until(lambda: stage.ns() == [1])
 
 
-def test_events_that_wait_in_a_consumer_never_start(stage: Stage) -> None:
+def test_events_that_wait_in_a_consumer_never_start(simulated: SimulatedStage) -> None:
     """Some are already sent to its executor, because this queue's events are quick."""
-    stage.publish("plain", *({"n": number} for number in range(100)))
-    stage.consumer("--queue", "plain")
-    stage.until(lambda: len(stage.ns()) == 100)
-    stage.publish("plain", {"n": "first", "do": "gate"})
-    waiting = stage.publish("plain", *({"n": number} for number in range(100, 110)))
-    stage.until(lambda: "first" in stage.ns("begin") and stage.broker.figures("plain").in_hand == 11)
-    assert all(stage.broker.cancel("plain", event, running=True) for event in waiting[1:])
-    stage.open_gate()
-    stage.until(lambda: stage.empty("plain"))
-    assert stage.ns()[100:] == ["first", 100]
+    simulated.publish("plain", *({"n": number} for number in range(100)))
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: len(simulated.ns()) == 100)
+    simulated.publish("plain", {"n": "first", "do": "gate"})
+    waiting = simulated.publish("plain", *({"n": number} for number in range(100, 110)))
+    simulated.until(lambda: "first" in simulated.ns("begin") and simulated.broker.figures("plain").in_hand == 11)
+    assert all(simulated.broker.cancel("plain", event, running=True) for event in waiting[1:])
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("plain"))
+    assert simulated.ns()[100:] == ["first", 100]
 
 
-def test_a_batch_goes_on(stage: Stage) -> None:
-    (event,) = stage.publish("batch", {"n": 1, "do": "gate"})
-    stage.consumer("--queue", "batch")
-    stage.until(lambda: stage.effects("batch"))
-    assert not stage.broker.cancel("batch", event, running=True)
-    stage.open_gate()
-    stage.until(lambda: stage.empty("batch"))
-    assert stage.dead("batch") == []
+def test_a_batch_goes_on(simulated: SimulatedStage) -> None:
+    (event,) = simulated.publish("batch", {"n": 1, "do": "gate"})
+    simulated.consumer("--queue", "batch")
+    simulated.until(lambda: simulated.effects("batch"))
+    assert not simulated.broker.cancel("batch", event, running=True)
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("batch"))
+    assert simulated.dead("batch") == []

@@ -35,16 +35,16 @@ def test_a_killer_alone_is_counted_and_buried(stage: Stage, do: str, how: str) -
 
 
 @pytest.mark.parametrize("queue", ["threads", "tasks"])
-def test_a_segfault_beside_others(stage: Stage, queue: str) -> None:
-    (bad,) = stage.publish(queue, {"do": "segfault", "n": "bad"})
-    stage.publish(queue, *({"do": "gate", "n": n} for n in range(3)), *({"n": n} for n in range(3, 60)))
-    stage.open_gate()
-    stage.consumer("--queue", queue)
-    stage.until(lambda: stage.dead(queue) and stage.empty(queue))
-    assert stage.reasons(queue).keys() == {bad}
-    assert sorted(set(stage.ns())) == list(range(60))
+def test_a_segfault_beside_others(simulated: SimulatedStage, queue: str) -> None:
+    (bad,) = simulated.publish(queue, {"do": "segfault", "n": "bad"})
+    simulated.publish(queue, *({"do": "gate", "n": n} for n in range(3)), *({"n": n} for n in range(3, 60)))
+    simulated.open_gate()
+    simulated.consumer("--queue", queue)
+    simulated.until(lambda: simulated.dead(queue) and simulated.empty(queue))
+    assert simulated.reasons(queue).keys() == {bad}
+    assert sorted(set(simulated.ns())) == list(range(60))
     # Only those that were in hand beside it may have run twice.
-    assert len(stage.ns()) <= 63
+    assert len(simulated.ns()) <= 63
 
 
 def test_a_killed_executor_is_replaced_and_its_neighbours_lose_nothing(stage: Stage) -> None:
@@ -92,51 +92,53 @@ def test_a_marked_event_waits_quietly_for_the_quarantine(stage: Stage) -> None:
     assert h.number(letter.headers, h.GENERATION) < 40, "it is looked at every 2 s, and not all the time"
 
 
-def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(stage: Stage) -> None:
+def test_an_event_whose_host_dies_twice_is_marked_and_runs_alone(simulated: SimulatedStage) -> None:
     """The killer takes the whole consumer with it: it is marked at its third coming, and counted when it does it
     again. The innocent that were in the same hand are never counted."""
-    (bad,) = stage.publish("plain", {"do": "kill all", "n": "bad"})
-    stage.publish("plain", *({"n": n} for n in range(20)))
+    (bad,) = simulated.publish("plain", {"do": "kill all", "n": "bad"})
+    simulated.publish("plain", *({"n": n} for n in range(20)))
     lives = 0
-    while not stage.dead("plain"):
+    while not simulated.dead("plain"):
         lives += 1
-        assert lives < 9, stage.log()
-        consumer = stage.consumer("--queue", "plain")
-        stage.until(lambda: consumer.poll() is not None or stage.dead("plain"))  # noqa: B023
-    stage.until(lambda: stage.empty("plain"))
-    assert stage.reasons("plain") == {bad: "it killed 2 executors; the last ended together with its consumer"}
-    assert set(stage.ns()) == set(range(20))
-    assert stage.ns("begin").count("bad") == 4
-    assert stage.stop(consumer) == 0
+        assert lives < 9, simulated.log()
+        consumer = simulated.consumer("--queue", "plain")
+        simulated.until(lambda: consumer.poll() is not None or simulated.dead("plain"))  # noqa: B023
+    simulated.until(lambda: simulated.empty("plain"))
+    assert simulated.reasons("plain") == {bad: "it killed 2 executors; the last ended together with its consumer"}
+    assert set(simulated.ns()) == set(range(20))
+    assert simulated.ns("begin").count("bad") == 4
+    assert simulated.stop(consumer) == 0
 
 
-def test_innocents_in_hand_when_the_host_dies_are_never_buried(stage: Stage) -> None:
-    stage.publish("threads", *({"do": "gate", "n": n} for n in range(4)))
+def test_innocents_in_hand_when_the_host_dies_are_never_buried(simulated: SimulatedStage) -> None:
+    simulated.publish("threads", *({"do": "gate", "n": n} for n in range(4)))
     for _ in range(4):
-        consumer = stage.consumer("--queue", "threads")
-        begun = len(stage.effects("begin"))
-        stage.until(lambda: len(stage.effects("begin")) > begun)  # noqa: B023
-        for pid in [consumer.pid, *children(consumer.pid)]:
+        consumer = simulated.consumer("--queue", "threads")
+        begun = len(simulated.effects("begin"))
+        simulated.until(lambda: len(simulated.effects("begin")) > begun)  # noqa: B023
+        for pid in [consumer.pid, *simulated.children(consumer.pid)]:
             kill(pid)
         consumer.wait()
-    alone = stage.ns("begin")[-1]
-    stage.open_gate()
-    consumer = stage.consumer("--queue", "threads")
-    stage.until(lambda: (set(stage.ns()) == {0, 1, 2, 3} or stage.dead("threads")) and stage.empty("threads"))
+    alone = simulated.ns("begin")[-1]
+    simulated.open_gate()
+    consumer = simulated.consumer("--queue", "threads")
+    simulated.until(
+        lambda: (set(simulated.ns()) == {0, 1, 2, 3} or simulated.dead("threads")) and simulated.empty("threads")
+    )
     # One of them runs alone when its consumer is killed for the third and fourth time: only that one is counted.
-    assert len(stage.dead("threads")) <= 1
-    assert set(stage.ns()) | {alone} == {0, 1, 2, 3}
-    assert stage.stop(consumer) == 0
+    assert len(simulated.dead("threads")) <= 1
+    assert set(simulated.ns()) | {alone} == {0, 1, 2, 3}
+    assert simulated.stop(consumer) == 0
 
 
-def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(stage: Stage) -> None:
-    consumer = stage.consumer("--queue", "brittle", app="tests.apps.brittle")
-    stage.until(lambda: len(stage.effects("start")) == 4)
-    starts = [effect["at"] for effect in stage.effects("start")]
+def test_an_executor_that_dies_without_an_event_is_not_started_in_haste(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "brittle", app="tests.apps.brittle")
+    simulated.until(lambda: len(simulated.effects("start")) == 4)
+    starts = [effect["at"] for effect in simulated.effects("start")]
     assert starts[-1] - starts[0] > 0.3
-    (stage.folder / "mended").touch()
-    stage.publish("brittle", {"n": 1})
-    stage.until(lambda: stage.ns() == [1] and stage.empty("brittle"))
+    (simulated.folder / "mended").touch()
+    simulated.publish("brittle", {"n": 1})
+    simulated.until(lambda: simulated.ns() == [1] and simulated.empty("brittle"))
     consumer.send_signal(signal.SIGTERM)
     assert consumer.wait(PATIENCE) == 0
 

@@ -11,6 +11,7 @@ from postroom.operate.problems import ProblemFinder
 from postroom.policy.checks import Bounds, CheckState
 from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, kill
 
 
@@ -62,42 +63,44 @@ def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
     assert sorted(stage.ns()) == ["a0", "a300", "b0", "b300"]
 
 
-def test_an_event_that_replaced_others_survives_its_consumer(stage: Stage) -> None:
-    publish_pages(stage, *({"page": "a", "n": number, "do": "gate"} for number in range(20)))
-    first = stage.consumer("--queue", "pages", app="tests.apps.limited")
-    stage.until(lambda: stage.ns("begin"))
-    publish_pages(stage, *({"page": "a", "n": number} for number in range(20, 40)))
-    stage.until(lambda: stage.broker.figures("pages").in_hand == 2)
+def test_an_event_that_replaced_others_survives_its_consumer(simulated: SimulatedStage) -> None:
+    publish_pages(simulated, *({"page": "a", "n": number, "do": "gate"} for number in range(20)))
+    first = simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.ns("begin"))
+    publish_pages(simulated, *({"page": "a", "n": number} for number in range(20, 40)))
+    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
     kill(first.pid)
     first.wait()
-    stage.open_gate()
-    stage.consumer("--queue", "pages", app="tests.apps.limited")
-    stage.until(lambda: stage.empty("pages"))
-    assert 39 in stage.ns()
+    simulated.open_gate()
+    simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.empty("pages"))
+    assert 39 in simulated.ns()
 
 
 @pytest.mark.parametrize("do", ["gate", "in C"])
-def test_what_waits_for_an_event_of_the_code_before(stage: Stage, do: str) -> None:
+def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, do: str) -> None:
     """Nothing else happens that would make the consumer look for events that may start."""
-    consumer = stage.consumer("--queue", "pages", "--grace", "0.2", app="tests.apps.limited")
-    publish_pages(stage, {"page": "a", "n": 0, "do": do})
-    stage.until(lambda: stage.ns("begin") == [0])
-    publish_pages(stage, {"page": "a", "n": 1})
-    stage.until(lambda: stage.broker.figures("pages").in_hand == 2)
+    consumer = simulated.consumer("--queue", "pages", "--grace", "0.2", app="tests.apps.limited")
+    publish_pages(simulated, {"page": "a", "n": 0, "do": do})
+    simulated.until(lambda: simulated.ns("begin") == [0])
+    publish_pages(simulated, {"page": "a", "n": 1})
+    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
     consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "loaded the new code" in stage.log())
+    simulated.until(lambda: "loaded the new code" in simulated.log())
     if do == "gate":
-        stage.open_gate()
+        simulated.open_gate()
     else:  # its executor must be killed
-        (running,) = (event for report in stage.broker.reports({"pages": 0}, PATIENCE) for event in report.running)
-        assert stage.broker.cancel("pages", running.event, True)
-    stage.until(lambda: 1 in stage.ns())
+        (running,) = (
+            event for report in simulated.broker.reports({"pages": 0}, PATIENCE) for event in report.running
+        )
+        assert simulated.broker.cancel("pages", running.event, True)
+    simulated.until(lambda: 1 in simulated.ns())
 
 
-def test_events_without_the_key_of_unique_by_all_run(stage: Stage) -> None:
+def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) -> None:
     """Of another program, and from a time when the queue had a limit instead."""
-    stage.publish("pages", *({"n": number} for number in range(5)))
-    stage.publish("pages", *({"n": number} for number in range(5, 10)), headers={h.LIMIT_KEY: ""})
-    stage.consumer("--queue", "pages", app="tests.apps.limited")
-    stage.until(lambda: stage.empty("pages"))
-    assert sorted(stage.ns()) == list(range(10))
+    simulated.publish("pages", *({"n": number} for number in range(5)))
+    simulated.publish("pages", *({"n": number} for number in range(5, 10)), headers={h.LIMIT_KEY: ""})
+    simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.empty("pages"))
+    assert sorted(simulated.ns()) == list(range(10))

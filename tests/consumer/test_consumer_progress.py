@@ -7,6 +7,7 @@ from postroom.wire import headers as h
 from postroom.wire.event import Progress
 from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 
@@ -52,13 +53,13 @@ def test_a_child_that_a_worker_forks_reports_nothing_and_lives(stage: Stage) -> 
     assert [effect["status"] for effect in stage.effects("forked")] == [0]
 
 
-def test_the_next_attempt_begins_without_progress(stage: Stage) -> None:
+def test_the_next_attempt_begins_without_progress(simulated: SimulatedStage) -> None:
     """Also if the event never leaves its consumer, because others of its key wait behind it."""
     message = Message(new_id(), b'{"do": "report at first"}', {h.KEY: "a"}, 0.0)
-    stage.broker.publish("ordered", [message], 0, PATIENCE)
-    stage.consumer("--queue", "ordered", app="tests.apps.ordered")
-    stage.until(lambda: any(each.progress for each in running(stage, "ordered")))
-    stage.until(lambda: [each.progress for each in running(stage, "ordered")] == [None])
-    assert stage.ns("begin") == [None, None]
-    stage.open_gate()
-    stage.until(lambda: stage.empty("ordered"))
+    simulated.broker.publish("ordered", [message], 0, PATIENCE)
+    simulated.consumer("--queue", "ordered", app="tests.apps.ordered")
+    simulated.until(lambda: any(each.progress for each in running(simulated, "ordered")))
+    simulated.until(lambda: [each.progress for each in running(simulated, "ordered")] == [None])
+    assert simulated.ns("begin") == [None, None]
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("ordered"))

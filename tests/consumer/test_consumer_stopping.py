@@ -8,6 +8,7 @@ import pytest
 
 from postroom.executor.protocol import PROTOCOL
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import ROOT, Stage, alive, children
 
 GRACE = 8.0
@@ -53,16 +54,16 @@ def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
     assert (figures.ready, figures.in_hand, figures.delayed, figures.dead) == (1, 0, 0, 0)
 
 
-def test_the_grace_is_kept(stage: Stage) -> None:
-    (its,) = stage.publish("plain", {"do": "swallow", "n": 1})
-    consumer = stage.consumer("--queue", "plain", "--grace", "0.5")
-    stage.until(lambda: stage.ns("begin"))
+def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
+    (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})
+    consumer = simulated.consumer("--queue", "plain", "--grace", "0.5")
+    simulated.until(lambda: simulated.ns("begin"))
     began = time.monotonic()
-    assert stage.stop(consumer) == 0
-    assert 0.4 < time.monotonic() - began < GRACE
-    assert "info stopping: 1 in hand has up to 0.5 s to finish\n" in stage.log()
-    assert stage.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
-    (left,) = stage.broker.peek("plain", 10)
+    assert simulated.stop(consumer) == 0
+    assert 0.5 <= time.monotonic() - began < 0.7
+    assert "info stopping: 1 in hand has up to 0.5 s to finish\n" in simulated.log()
+    assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
+    (left,) = simulated.broker.peek("plain", 10)
     assert left.id == its
     assert left.headers == {}
 

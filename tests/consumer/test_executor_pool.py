@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children
 
 TAKES = 0.7  # seconds that tests.apps.slow_start takes to import
@@ -106,14 +107,14 @@ def test_recycling_by_count_without_a_gap_or_a_loss(stage: Stage) -> None:
     assert max(later - sooner for sooner, later in itertools.pairwise(ends)) < TAKES
 
 
-def test_one_executor_is_left_after_recycling(stage: Stage) -> None:
-    consumer = stage.consumer("--queue", "recycled")
-    stage.publish("recycled", *({"n": n, "do": "wait", "seconds": 0.02} for n in range(20)))
-    stage.until(lambda: len(stage.ns()) == 20 and stage.empty("recycled"))
-    assert sorted(stage.ns()) == list(range(20))
-    stage.until(lambda: len(children(consumer.pid)) == 1)
-    assert stage.dead("recycled") == []
-    assert stage.stop(consumer) == 0
+def test_one_executor_is_left_after_recycling(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "recycled")
+    simulated.publish("recycled", *({"n": n, "do": "wait", "seconds": 0.02} for n in range(20)))
+    simulated.until(lambda: len(simulated.ns()) == 20 and simulated.empty("recycled"))
+    assert sorted(simulated.ns()) == list(range(20))
+    simulated.until(lambda: len(simulated.children(consumer.pid)) == 1)
+    assert simulated.dead("recycled") == []
+    assert simulated.stop(consumer) == 0
 
 
 def test_recycling_by_memory(stage: Stage) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children, kill
 
 APP = "tests.apps.ordered"
@@ -78,34 +79,34 @@ def test_while_a_key_is_retried_other_keys_go_on(stage: Stage) -> None:
     assert ends(stage, "a") == []
 
 
-def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(stage: Stage) -> None:
-    (bad,) = publish(stage, "ordered", "a", {"n": "a-0", "do": "segfault"})
-    publish(stage, "ordered", "a", {"n": "a-1"})
-    publish(stage, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
-    consumer = stage.consumer("--queue", "ordered", app=APP)
-    stage.until(lambda: len(stage.ns()) == 3 and stage.empty("ordered"))
-    assert "it killed 2 executors" in stage.reasons("ordered")[bad]
-    assert ends(stage, "b") == [0, 1]
-    begun = stage.ns("begin")
+def test_an_event_that_kills_its_executor_holds_its_key_until_it_is_buried(simulated: SimulatedStage) -> None:
+    (bad,) = publish(simulated, "ordered", "a", {"n": "a-0", "do": "segfault"})
+    publish(simulated, "ordered", "a", {"n": "a-1"})
+    publish(simulated, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
+    consumer = simulated.consumer("--queue", "ordered", app=APP)
+    simulated.until(lambda: len(simulated.ns()) == 3 and simulated.empty("ordered"))
+    assert "it killed 2 executors" in simulated.reasons("ordered")[bad]
+    assert ends(simulated, "b") == [0, 1]
+    begun = simulated.ns("begin")
     assert begun.count("a-0") == 2
     assert begun.index("a-1") > max(place for place, n in enumerate(begun) if n == "a-0")
-    assert stage.stop(consumer) == 0
+    assert simulated.stop(consumer) == 0
 
 
-def test_several_in_hand_when_an_executor_dies(stage: Stage) -> None:
+def test_several_in_hand_when_an_executor_dies(simulated: SimulatedStage) -> None:
     """Which of them did it is not known: each runs alone, and every key keeps its order."""
     for key in "abcd":
-        publish(stage, "ordered_threads", key, {"n": f"{key}-0", "do": "gate"}, {"n": f"{key}-1"})
-    consumer = stage.consumer("--queue", "ordered_threads", app=APP)
-    stage.until(lambda: len(stage.ns("begin")) == 4)
-    for pid in {effect["pid"] for effect in stage.effects("begin")}:
+        publish(simulated, "ordered_threads", key, {"n": f"{key}-0", "do": "gate"}, {"n": f"{key}-1"})
+    consumer = simulated.consumer("--queue", "ordered_threads", app=APP)
+    simulated.until(lambda: len(simulated.ns("begin")) == 4)
+    for pid in {effect["pid"] for effect in simulated.effects("begin")}:
         kill(pid)
-    stage.open_gate()
-    stage.until(lambda: len(stage.ns()) == 8 and stage.empty("ordered_threads"))
+    simulated.open_gate()
+    simulated.until(lambda: len(simulated.ns()) == 8 and simulated.empty("ordered_threads"))
     for key in "abcd":
-        assert ends(stage, key) == [0, 1]
-    assert stage.dead("ordered_threads") == []
-    assert stage.stop(consumer) == 0
+        assert ends(simulated, key) == [0, 1]
+    assert simulated.dead("ordered_threads") == []
+    assert simulated.stop(consumer) == 0
 
 
 def test_a_consumer_that_dies_leaves_the_order_to_the_next(stage: Stage) -> None:
@@ -164,13 +165,13 @@ def test_a_pause_and_a_resume_keep_the_order(stage: Stage) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_in_process(stage: Stage) -> None:
-    publish(stage, "ordered", "a", {"n": "a-0", "do": "fail at first"}, {"n": "a-1"})
-    publish(stage, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
-    consumer = stage.consumer("--queue", "ordered", "--in-process", app=APP)
-    stage.until(lambda: len(stage.ns()) == 4 and stage.empty("ordered"))
-    assert (ends(stage, "a"), ends(stage, "b")) == ([0, 1], [0, 1])
-    assert stage.stop(consumer) == 0
+def test_in_process(simulated: SimulatedStage) -> None:
+    publish(simulated, "ordered", "a", {"n": "a-0", "do": "fail at first"}, {"n": "a-1"})
+    publish(simulated, "ordered", "b", {"n": "b-0"}, {"n": "b-1"})
+    consumer = simulated.consumer("--queue", "ordered", "--in-process", app=APP)
+    simulated.until(lambda: len(simulated.ns()) == 4 and simulated.empty("ordered"))
+    assert (ends(simulated, "a"), ends(simulated, "b")) == ([0, 1], [0, 1])
+    assert simulated.stop(consumer) == 0
 
 
 def test_an_event_whose_host_dies_with_it_is_counted_and_its_followers_wait(stage: Stage) -> None:

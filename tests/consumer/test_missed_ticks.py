@@ -11,6 +11,7 @@ from postroom.wire import headers as h
 from postroom.wire.message import Message
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import new_queue
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 APP = "tests.apps.periodic"
@@ -44,12 +45,12 @@ def test_a_hang_and_a_pause_leave_no_backlog_and_the_schedule_goes_on(anywhere: 
     assert stage.stop(consumer) == 0
 
 
-def test_only_ticks_that_never_started_and_are_replaced_are_dropped(stage: Stage) -> None:
-    today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
+def test_only_ticks_that_never_started_and_are_replaced_are_dropped(simulated: SimulatedStage) -> None:
+    today = datetime.fromtimestamp(time.time(), UTC).replace(hour=0, minute=0, second=0, microsecond=0)
 
     def publish(queue: str, due: datetime, id: str = "", headers: dict | None = None) -> str:
         message = Message(id or event_id(queue, due), msgspec.json.encode(Tick(due)), headers or {}, time.time())
-        stage.broker.publish(queue, [message], 0, PATIENCE)
+        simulated.broker.publish(queue, [message], 0, PATIENCE)
         return message.id
 
     replaced = [publish("p-daily", today - timedelta(days=days)) for days in (3, 2)]
@@ -60,7 +61,11 @@ def test_only_ticks_that_never_started_and_are_replaced_are_dropped(stage: Stage
         publish("p-daily", today + timedelta(days=1)),
     ]
     of_all = publish("p-all", today - timedelta(days=1))
-    stage.consumer("--queue", "p-daily", "--queue", "p-all", app=APP, PREFIX="p")
-    stage.until(lambda: set(kept) <= set(stage.ns("daily")) and of_all in stage.ns("all") and stage.empty("p-daily"))
-    assert set(replaced).isdisjoint(stage.ns("daily"))
-    assert stage.log().count("until a later time of its schedule was due") == 2
+    simulated.consumer("--queue", "p-daily", "--queue", "p-all", app=APP, PREFIX="p")
+    simulated.until(
+        lambda: (
+            set(kept) <= set(simulated.ns("daily")) and of_all in simulated.ns("all") and simulated.empty("p-daily")
+        )
+    )
+    assert set(replaced).isdisjoint(simulated.ns("daily"))
+    assert simulated.log().count("until a later time of its schedule was due") == 2

@@ -2,11 +2,10 @@
 
 import signal
 
-import pytest
-
 from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage, children
+from tests.consumer.simulated import SimulatedStage
+from tests.consumer.stage import Stage
 from tests.forked import Process
 
 QUEUES = ("sound", "mail", "sms", "letters")
@@ -38,9 +37,8 @@ def attempts(stage: Stage, *ns: int) -> list[int]:
     return [each["attempt"] for each in stage.effects("begin") if each["n"] in ns]
 
 
-@pytest.fixture
-def consumer(stage: Stage) -> Process:
-    """All queues, of which mail cannot start."""
+def start_without_mail(stage: Stage) -> Process:
+    """Starts a consumer of all queues, of which mail cannot start."""
     away(stage, "mail")
     stage.publish("sound", {"n": 1})
     stage.publish("mail", {"n": 2})
@@ -50,29 +48,35 @@ def consumer(stage: Stage) -> Process:
     return its
 
 
-def test_one_of_three_cannot_start(stage: Stage, consumer: Process) -> None:
-    stage.until(lambda: tries(stage, "mail") >= 2)
-    assert stage.log().count("cannot start") == stage.log().count("mail cannot start; Postroom keeps trying") == 1
-    assert "ConnectionError: no answer from its server" in stage.log()
-    assert problems(stage).keys() == {"mail"}
-    assert [stage.broker.figures(queue).consumers for queue in QUEUES] == [1, 0, 1, 1]
-    away(stage, "mail", "it does not know us")
-    stage.until(lambda: "it does not know us" in stage.log())
+def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
+    consumer = start_without_mail(simulated)
+    simulated.until(lambda: tries(simulated, "mail") >= 2)
+    assert (
+        simulated.log().count("cannot start")
+        == simulated.log().count("mail cannot start; Postroom keeps trying")
+        == 1
+    )
+    assert "ConnectionError: no answer from its server" in simulated.log()
+    assert problems(simulated).keys() == {"mail"}
+    assert [simulated.broker.figures(queue).consumers for queue in QUEUES] == [1, 0, 1, 1]
+    away(simulated, "mail", "it does not know us")
+    simulated.until(lambda: "it does not know us" in simulated.log())
     # The others' executor was not started for it again.
-    assert tries(stage, "sms") == 1
-    assert pids(stage, 1) == pids(stage, 3)
-    mended(stage, "mail")
-    stage.until(lambda: all(stage.empty(queue) for queue in QUEUES))
-    assert stage.log().count("cannot start") == 2
-    assert "mail can start again" in stage.log()
-    assert problems(stage) == {}
-    assert (sorted(stage.ns()), attempts(stage, 2)) == ([1, 2, 3], [1])
-    assert not pids(stage, 2) & pids(stage, 1)
-    assert stage.stop(consumer) == 0
-    assert len(stage.effects("stop")) == 3
+    assert tries(simulated, "sms") == 1
+    assert pids(simulated, 1) == pids(simulated, 3)
+    mended(simulated, "mail")
+    simulated.until(lambda: all(simulated.empty(queue) for queue in QUEUES))
+    assert simulated.log().count("cannot start") == 2
+    assert "mail can start again" in simulated.log()
+    assert problems(simulated) == {}
+    assert (sorted(simulated.ns()), attempts(simulated, 2)) == ([1, 2, 3], [1])
+    assert not pids(simulated, 2) & pids(simulated, 1)
+    assert simulated.stop(consumer) == 0
+    assert len(simulated.effects("stop")) == 3
 
 
-def test_who_asks_hears_of_that_queue_alone(stage: Stage, consumer: Process) -> None:
+def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
+    consumer = start_without_mail(stage)
     why = "its executor does not start: ConnectionError: no answer from its server"
     assert problems(stage) == {"mail": why}
     for words in (("check", "consumers"), ("check", "worker", "mail"), ("doctor",)):
@@ -86,71 +90,72 @@ def test_who_asks_hears_of_that_queue_alone(stage: Stage, consumer: Process) -> 
     assert {each["queue"] for each in stage.effects("stop")} == {"sms", "letters"}
 
 
-def test_none_can_start_at_first(stage: Stage) -> None:
-    away(stage, "mail")
-    away(stage, "sms", "no route")
-    stage.publish("mail", {"n": 2})
-    stage.publish("sms", {"n": 3})
-    consumer = stage.consumer("--queue", "mail", "--queue", "sms", app=APP)
-    stage.until(lambda: tries(stage, "sms") >= 2)
-    assert len(children(consumer.pid)) <= 1
-    mended(stage, "sms")
-    stage.until(lambda: 3 in stage.ns())
-    mended(stage, "mail")
-    stage.until(lambda: stage.empty("mail") and stage.empty("sms"))
-    assert [stage.log().count(f"{queue} cannot start") for queue in ("mail", "sms")] == [1, 1]
-    assert stage.stop(consumer) == 0
+def test_none_can_start_at_first(simulated: SimulatedStage) -> None:
+    away(simulated, "mail")
+    away(simulated, "sms", "no route")
+    simulated.publish("mail", {"n": 2})
+    simulated.publish("sms", {"n": 3})
+    consumer = simulated.consumer("--queue", "mail", "--queue", "sms", app=APP)
+    simulated.until(lambda: tries(simulated, "sms") >= 2)
+    assert len(simulated.children(consumer.pid)) <= 1
+    mended(simulated, "sms")
+    simulated.until(lambda: 3 in simulated.ns())
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail") and simulated.empty("sms"))
+    assert [simulated.log().count(f"{queue} cannot start") for queue in ("mail", "sms")] == [1, 1]
+    assert simulated.stop(consumer) == 0
 
 
-def test_the_code_is_loaded_anew_around_it(stage: Stage, consumer: Process) -> None:
+def test_the_code_is_loaded_anew_around_it(simulated: SimulatedStage) -> None:
+    consumer = start_without_mail(simulated)
     consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "loaded the new code" in stage.log())
-    stage.publish("sms", {"n": 4})
-    stage.until(lambda: 4 in stage.ns())
-    assert not pids(stage, 4) & pids(stage, 3)
-    mended(stage, "mail")
-    stage.until(lambda: stage.empty("mail"))
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    simulated.publish("sms", {"n": 4})
+    simulated.until(lambda: 4 in simulated.ns())
+    assert not pids(simulated, 4) & pids(simulated, 3)
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail"))
     # What the code before can do, the new must be able to do too.
-    away(stage, "sms", "another key")
+    away(simulated, "sms", "another key")
     consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "the new code cannot start" in stage.log())
-    stage.publish("sms", {"n": 5})
-    stage.until(lambda: 5 in stage.ns())
-    assert pids(stage, 5) == pids(stage, 4)
-    assert (sorted(stage.ns()), set(attempts(stage, *range(1, 6)))) == ([1, 2, 3, 4, 5], {1})
-    assert stage.stop(consumer) == 0
+    simulated.until(lambda: "the new code cannot start" in simulated.log())
+    simulated.publish("sms", {"n": 5})
+    simulated.until(lambda: 5 in simulated.ns())
+    assert pids(simulated, 5) == pids(simulated, 4)
+    assert (sorted(simulated.ns()), set(attempts(simulated, *range(1, 6)))) == ([1, 2, 3, 4, 5], {1})
+    assert simulated.stop(consumer) == 0
 
 
-def test_suspects_of_the_others_run_alone(stage: Stage) -> None:
-    consumer = stage.consumer("--all", app=APP)
-    stage.publish("sms", {"n": 3, "do": "gate"})
-    stage.until(lambda: 3 in stage.ns("begin"))
-    away(stage, "mail")
-    (killer,) = stage.publish("sound", {"n": 1, "do": "segfault"})
-    stage.until(lambda: "another is started" in stage.log())
-    stage.publish("mail", {"n": 2})
-    stage.open_gate()
-    stage.until(lambda: stage.dead("sound") and stage.empty("sound") and stage.empty("sms"))
-    assert stage.reasons("sound").keys() == {killer}
-    assert (stage.ns(), set(attempts(stage, 3))) == ([3], {1})
-    mended(stage, "mail")
-    stage.until(lambda: stage.empty("mail"))
-    assert attempts(stage, 2) == [1]
-    assert stage.stop(consumer) == 0
+def test_suspects_of_the_others_run_alone(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--all", app=APP)
+    simulated.publish("sms", {"n": 3, "do": "gate"})
+    simulated.until(lambda: 3 in simulated.ns("begin"))
+    away(simulated, "mail")
+    (killer,) = simulated.publish("sound", {"n": 1, "do": "segfault"})
+    simulated.until(lambda: "another is started" in simulated.log())
+    simulated.publish("mail", {"n": 2})
+    simulated.open_gate()
+    simulated.until(lambda: simulated.dead("sound") and simulated.empty("sound") and simulated.empty("sms"))
+    assert simulated.reasons("sound").keys() == {killer}
+    assert (simulated.ns(), set(attempts(simulated, 3))) == ([3], {1})
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail"))
+    assert attempts(simulated, 2) == [1]
+    assert simulated.stop(consumer) == 0
 
 
-def test_a_suspect_whose_worker_cannot_start_goes_back_marked(stage: Stage) -> None:
-    stage.consumer("--all", app=APP)
-    stage.publish("sms", {"n": 3, "do": "gate"})
-    stage.until(lambda: 3 in stage.ns("begin"))
-    away(stage, "sms")
-    stage.publish("sound", {"n": 1, "do": "segfault"})
-    stage.until(lambda: stage.broker.peek("sms", 1))
-    assert h.marked(stage.broker.peek("sms", 1)[0].headers)
-    stage.open_gate()
-    mended(stage, "sms")
-    stage.until(lambda: stage.dead("sound") and stage.empty("sms"))
-    assert (stage.ns(), attempts(stage, 3)) == ([3], [1, 1])
+def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: SimulatedStage) -> None:
+    simulated.consumer("--all", app=APP)
+    simulated.publish("sms", {"n": 3, "do": "gate"})
+    simulated.until(lambda: 3 in simulated.ns("begin"))
+    away(simulated, "sms")
+    simulated.publish("sound", {"n": 1, "do": "segfault"})
+    simulated.until(lambda: simulated.broker.peek("sms", 1))
+    assert h.marked(simulated.broker.peek("sms", 1)[0].headers)
+    simulated.open_gate()
+    mended(simulated, "sms")
+    simulated.until(lambda: simulated.dead("sound") and simulated.empty("sms"))
+    assert (simulated.ns(), attempts(simulated, 3)) == ([3], [1, 1])
 
 
 def test_its_start_fails_after_hours_of_work(either: Stage) -> None:

@@ -56,54 +56,54 @@ def test_the_bounds_hold_while_all_kinds_of_workers_share_the_pool(stage):
     assert len(children(consumer.pid)) == 2
 
 
-def test_a_backlog_does_not_delay_another_queue(stage):
-    stage.publish("first", *({"do": "wait", "seconds": 0.001, "n": n} for n in range(20_000)))
-    start(stage, ["first", "second"], "--processes", "1")
-    stage.until(lambda: len(stage.ns()) > 100)
-    stage.publish("second", {"n": "other"})
-    stage.until(lambda: "other" in stage.ns())
-    assert stage.ns().index("other") < 10_000
-    assert {effect["thread"] for effect in stage.effects("begin")} == {"MainThread"}
+def test_a_backlog_does_not_delay_another_queue(simulated):
+    simulated.publish("first", *({"do": "wait", "seconds": 0.001, "n": n} for n in range(20_000)))
+    start(simulated, ["first", "second"], "--processes", "1")
+    simulated.until(lambda: len(simulated.ns()) > 100)
+    simulated.publish("second", {"n": "other"})
+    simulated.until(lambda: "other" in simulated.ns())
+    assert simulated.ns().index("other") < 10_000
+    assert {effect["thread"] for effect in simulated.effects("begin")} == {"MainThread"}
 
 
 @pytest.mark.parametrize(("queue", "headers"), [("videos", {}), ("second", {"postroom-timeout": 3600})])
-def test_long_events_leave_a_thread_to_the_other_queues(stage, queue, headers):
-    stage.publish(queue, *gated("video", 9), headers=headers)
-    consumer = start(stage, [queue, "first"], "--processes", "1", "--threads", "3")
-    stage.until(lambda: len(stage.ns("begin")) == 2)
-    stage.publish("first", {"n": "mail"})
-    stage.until(lambda: stage.ns() == ["mail"])
-    assert len(stage.ns("begin")) == 3
-    assert len(children(consumer.pid)) == 1
+def test_long_events_leave_a_thread_to_the_other_queues(simulated, queue, headers):
+    simulated.publish(queue, *gated("video", 9), headers=headers)
+    consumer = start(simulated, [queue, "first"], "--processes", "1", "--threads", "3")
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    simulated.publish("first", {"n": "mail"})
+    simulated.until(lambda: simulated.ns() == ["mail"])
+    assert len(simulated.ns("begin")) == 3
+    assert len(simulated.children(consumer.pid)) == 1
 
 
-def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(stage):
-    start(stage, ["first"], "--processes", "2")
-    stage.publish("first", *({"n": n} for n in range(300)))
-    stage.until(lambda: len(stage.ns()) == 300)
-    stage.publish("first", {"do": "gate", "n": "slow"}, *({"n": n} for n in range(300, 400)))
-    stage.until(lambda: len(stage.ns()) == 400)
+def test_events_do_not_wait_behind_a_slow_one_while_a_process_is_idle(simulated):
+    start(simulated, ["first"], "--processes", "2")
+    simulated.publish("first", *({"n": n} for n in range(300)))
+    simulated.until(lambda: len(simulated.ns()) == 300)
+    simulated.publish("first", {"do": "gate", "n": "slow"}, *({"n": n} for n in range(300, 400)))
+    simulated.until(lambda: len(simulated.ns()) == 400)
 
 
-def test_a_queue_whose_events_become_slow_gives_up_its_thread(stage):
-    start(stage, ["first", "second"], "--processes", "1")
-    stage.publish("first", *({"n": n} for n in range(2000)), *[{"do": "wait", "seconds": 0.3, "n": "slow"}] * 400)
-    stage.until(lambda: "slow" in stage.ns("begin"))
-    stage.publish("second", {"n": "other"})
-    stage.until(lambda: "other" in stage.ns())
-    assert stage.ns().count("slow") < 20
+def test_a_queue_whose_events_become_slow_gives_up_its_thread(simulated):
+    start(simulated, ["first", "second"], "--processes", "1")
+    simulated.publish("first", *({"n": n} for n in range(2000)), *[{"do": "wait", "seconds": 0.3, "n": "slow"}] * 400)
+    simulated.until(lambda: "slow" in simulated.ns("begin"))
+    simulated.publish("second", {"n": "other"})
+    simulated.until(lambda: "other" in simulated.ns())
+    assert simulated.ns().count("slow") < 20
 
 
-def test_the_pool_goes_on_while_an_executor_waits_for_its_end(stage):
-    stage.publish("first", {"do": "gate", "n": "neighbour"})
-    stage.publish("hurried", {"do": "swallow"})
-    consumer = start(stage, ["first", "hurried"], "--processes", "1", "--threads", "4", "--kill-after", "3")
-    stage.until(lambda: "is over its hard limit" in stage.log())
-    (old,) = {effect["pid"] for effect in stage.effects("begin")}
-    stage.until(lambda: len(children(consumer.pid)) == 2 and old in children(consumer.pid))
-    stage.publish("first", {"n": "next"})
-    stage.until(lambda: "next" in stage.ns())
-    assert stage.effects("end")[0]["pid"] != old
+def test_the_pool_goes_on_while_an_executor_waits_for_its_end(simulated):
+    simulated.publish("first", {"do": "gate", "n": "neighbour"})
+    simulated.publish("hurried", {"do": "swallow"})
+    consumer = start(simulated, ["first", "hurried"], "--processes", "1", "--threads", "4", "--kill-after", "3")
+    simulated.until(lambda: "is over its hard limit" in simulated.log())
+    (old,) = {effect["pid"] for effect in simulated.effects("begin")}
+    simulated.until(lambda: len(simulated.children(consumer.pid)) == 2 and old in simulated.children(consumer.pid))
+    simulated.publish("first", {"n": "next"})
+    simulated.until(lambda: "next" in simulated.ns())
+    assert simulated.effects("end")[0]["pid"] != old
 
 
 def test_an_async_event_is_interrupted_while_the_main_thread_takes_no_signals(stage):
@@ -119,27 +119,27 @@ def test_an_async_event_is_interrupted_while_the_main_thread_takes_no_signals(st
     stage.until(lambda: stage.ns() == stage.ns("begin")[:1] == ["deaf"])
 
 
-def test_a_worker_that_blocks_the_loop_does_not_bury_events_of_other_queues(stage):
-    start(stage, ["async_0", "async_1"], "--processes", "1", "--kill-after", "0.2")
-    stage.publish("async_0", {"do": "gate", "n": "good"}, headers={"postroom-timeout": 3})
-    stage.until(lambda: stage.ns("begin"))
-    stage.publish("async_1", {"do": "block", "n": "bad"}, headers={"postroom-timeout": 3})
-    stage.until(lambda: "bad" in stage.ns("begin"))
-    stage.open_gate()
-    stage.until(lambda: stage.ns() == ["good"] and stage.dead("async_1"))
-    assert stage.dead("async_0") == []
+def test_a_worker_that_blocks_the_loop_does_not_bury_events_of_other_queues(simulated):
+    start(simulated, ["async_0", "async_1"], "--processes", "1", "--kill-after", "0.2")
+    simulated.publish("async_0", {"do": "gate", "n": "good"}, headers={"postroom-timeout": 3})
+    simulated.until(lambda: simulated.ns("begin"))
+    simulated.publish("async_1", {"do": "block", "n": "bad"}, headers={"postroom-timeout": 3})
+    simulated.until(lambda: "bad" in simulated.ns("begin"))
+    simulated.open_gate()
+    simulated.until(lambda: simulated.ns() == ["good"] and simulated.dead("async_1"))
+    assert simulated.dead("async_0") == []
 
 
-def test_a_blocked_loop_is_replaced_while_threads_are_busy(stage):
-    stage.publish("first", {"do": "gate", "n": "thread"})
-    stage.publish("async_0", {"do": "block later", "n": "blocks"})
-    start(stage, ["first", "async_0"], "--processes", "1", "--threads", "2")
-    stage.until(lambda: stage.effects("blocked"))
-    stage.publish("async_0", {"n": "next"})
-    stage.until(lambda: "next" in stage.ns())
-    stage.open_gate()
-    stage.until(lambda: "thread" in stage.ns())
-    assert stage.ns("begin").count("thread") == 1
+def test_a_blocked_loop_is_replaced_while_threads_are_busy(simulated):
+    simulated.publish("first", {"do": "gate", "n": "thread"})
+    simulated.publish("async_0", {"do": "block later", "n": "blocks"})
+    start(simulated, ["first", "async_0"], "--processes", "1", "--threads", "2")
+    simulated.until(lambda: simulated.effects("blocked"))
+    simulated.publish("async_0", {"n": "next"})
+    simulated.until(lambda: "next" in simulated.ns())
+    simulated.open_gate()
+    simulated.until(lambda: "thread" in simulated.ns())
+    assert simulated.ns("begin").count("thread") == 1
 
 
 def test_async_queues_share_one_process_and_one_loop(stage):
@@ -151,12 +151,12 @@ def test_async_queues_share_one_process_and_one_loop(stage):
     assert (len(children(consumer.pid)), templates(consumer.pid)) == (1, [])
 
 
-def test_a_dedicated_queue_stays_outside_the_pool(stage):
-    stage.publish("first", *gated("a", 2))
-    stage.publish("apart", *gated("b", 2))
-    start(stage, ["first", "apart"], "--processes", "1", "--threads", "2")
-    stage.until(lambda: len(stage.ns("begin")) == 3)
-    pids = {effect["n"]: effect["pid"] for effect in stage.effects("begin")}
+def test_a_dedicated_queue_stays_outside_the_pool(simulated):
+    simulated.publish("first", *gated("a", 2))
+    simulated.publish("apart", *gated("b", 2))
+    start(simulated, ["first", "apart"], "--processes", "1", "--threads", "2")
+    simulated.until(lambda: len(simulated.ns("begin")) == 3)
+    pids = {effect["n"]: effect["pid"] for effect in simulated.effects("begin")}
     assert pids["a0"] == pids["a1"] != pids["b0"]
 
 
@@ -169,19 +169,19 @@ def test_a_worker_that_needs_the_main_thread_leaves_the_shared_threads(stage, qu
     assert stage.dead("alarms") == []
 
 
-def test_a_crash_in_the_pool_costs_only_the_guilty_event(stage):
-    stage.publish("first", *gated("a", 2))
-    consumer = start(stage, ["first", "second"], "--processes", "1", "--threads", "3")
-    stage.until(lambda: len(stage.ns("begin")) == 2)
-    (guilty,) = stage.publish("second", {"do": "os._exit"})
-    stage.until(lambda: "another is started" in stage.log())
-    stage.open_gate()
-    stage.until(lambda: len(stage.ns()) == 2 and stage.dead("second"))
-    assert ([letter.id for letter in stage.dead("second")], stage.dead("first")) == ([guilty], [])
+def test_a_crash_in_the_pool_costs_only_the_guilty_event(simulated):
+    simulated.publish("first", *gated("a", 2))
+    consumer = start(simulated, ["first", "second"], "--processes", "1", "--threads", "3")
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    (guilty,) = simulated.publish("second", {"do": "os._exit"})
+    simulated.until(lambda: "another is started" in simulated.log())
+    simulated.open_gate()
+    simulated.until(lambda: len(simulated.ns()) == 2 and simulated.dead("second"))
+    assert ([letter.id for letter in simulated.dead("second")], simulated.dead("first")) == ([guilty], [])
     consumer.send_signal(signal.SIGHUP)
-    stage.until(lambda: "loaded the new code" in stage.log())
-    stage.publish("second", {"n": "after"})
-    stage.until(lambda: "after" in stage.ns())
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    simulated.publish("second", {"n": "after"})
+    simulated.until(lambda: "after" in simulated.ns())
 
 
 @pytest.mark.parametrize("flags", [(), ("--processes", "2", "--threads", "2")], ids=["own", "shared"])
@@ -196,11 +196,11 @@ def test_no_process_runs_more_than_recycle_events(stage, flags, queue, most):
     assert len(stage.effects("import")) == 1
 
 
-def test_recycling_after_each_event_does_not_turn_threads_into_processes(stage):
-    stage.publish("once_each", *({"do": "wait", "seconds": 0.2, "n": n} for n in range(6)))
-    start(stage, ["once_each"], "--processes", "2", "--threads", "8")
-    stage.until(lambda: len(stage.ns()) == 6)
-    assert most_at_once(stage) <= 2
+def test_recycling_after_each_event_does_not_turn_threads_into_processes(simulated):
+    simulated.publish("once_each", *({"do": "wait", "seconds": 0.2, "n": n} for n in range(6)))
+    start(simulated, ["once_each"], "--processes", "2", "--threads", "8")
+    simulated.until(lambda: len(simulated.ns()) == 6)
+    assert most_at_once(simulated) <= 2
 
 
 def test_a_thousand_queues_do_not_need_a_thousand_threads(stage):

@@ -6,6 +6,7 @@ import socket
 import time
 
 from postroom.wire import headers as h
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 
@@ -62,26 +63,26 @@ def test_rubbish_and_too_large_bodies_are_buried_at_once(stage: Stage) -> None:
     assert len(stage.ns("begin")) == 1
 
 
-def test_the_signals(stage: Stage) -> None:
-    stage.publish("plain", {"do": "snooze", "n": 1}, {"do": "drop", "n": 3})
-    (bury,) = stage.publish("plain", {"do": "bury", "n": 2})
-    consumer = stage.consumer("--queue", "plain")
-    stage.until(lambda: 1 in stage.ns() and stage.dead("plain"))
-    stage.until(lambda: stage.empty("plain"))
-    assert [e["attempt"] for e in stage.effects("begin") if e["n"] == 1] == [1, 1]
-    assert stage.reasons("plain") == {bury: "the worker buried it: nobody can mend this"}
-    assert stage.ns("begin").count(3) == 1
-    assert "not wanted any more" in stage.log(consumer)
-    assert "attempt 0 failed" not in stage.log(consumer)
-    assert "runs again in 0.05 s: not yet" in stage.log(consumer)
+def test_the_signals(simulated: SimulatedStage) -> None:
+    simulated.publish("plain", {"do": "snooze", "n": 1}, {"do": "drop", "n": 3})
+    (bury,) = simulated.publish("plain", {"do": "bury", "n": 2})
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.until(lambda: 1 in simulated.ns() and simulated.dead("plain"))
+    simulated.until(lambda: simulated.empty("plain"))
+    assert [e["attempt"] for e in simulated.effects("begin") if e["n"] == 1] == [1, 1]
+    assert simulated.reasons("plain") == {bury: "the worker buried it: nobody can mend this"}
+    assert simulated.ns("begin").count(3) == 1
+    assert "not wanted any more" in simulated.log(consumer)
+    assert "attempt 0 failed" not in simulated.log(consumer)
+    assert "runs again in 0.05 s: not yet" in simulated.log(consumer)
 
 
-def test_current_event(stage: Stage) -> None:
+def test_current_event(simulated: SimulatedStage) -> None:
     before = time.time()
-    (its,) = stage.publish("plain", {"do": "event"}, headers={"tenant": "ada", "n": 3})
-    stage.consumer("--queue", "plain")
-    stage.until(lambda: len(stage.effects("event")) == 2)
-    first, second = stage.effects("event")
+    (its,) = simulated.publish("plain", {"do": "event"}, headers={"tenant": "ada", "n": 3})
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: len(simulated.effects("event")) == 2)
+    first, second = simulated.effects("event")
     assert (first["id"], first["queue"], first["attempt"]) == (its, "plain", 1)
     assert first["headers"] == second["headers"] == {"tenant": "ada", "n": 3}
     assert first["first_failed"] is None
@@ -125,29 +126,31 @@ def test_noise_forks_and_threads_disturb_nothing(stage: Stage) -> None:
     assert stage.dead("plain") == []
 
 
-def test_versions(stage: Stage) -> None:
-    stage.publish("guests", {"mail": "a@x"}, {"n": 1})
-    stage.publish("guests", {"email": "b@x"}, headers={h.VERSION: 2})
-    (newer,) = stage.publish("guests", {"address": {"email": "c@x"}}, headers={h.VERSION: 3})
-    (broken,) = stage.publish("guests", {"mail": 7})
-    stage.consumer("--queue", "guests", app="tests.apps.versions")
-    stage.until(lambda: len(stage.dead("guests")) == 2 and stage.broker.figures("guests").delayed == 1)
-    assert sorted(e["email"] for e in stage.effects("guest")) == ["a@x", "b@x"]
-    assert newer not in stage.reasons("guests")
-    ((_, waiting),) = stage.broker.peek_delayed("guests", 1)
+def test_versions(simulated: SimulatedStage) -> None:
+    simulated.publish("guests", {"mail": "a@x"}, {"n": 1})
+    simulated.publish("guests", {"email": "b@x"}, headers={h.VERSION: 2})
+    (newer,) = simulated.publish("guests", {"address": {"email": "c@x"}}, headers={h.VERSION: 3})
+    (broken,) = simulated.publish("guests", {"mail": 7})
+    simulated.consumer("--queue", "guests", app="tests.apps.versions")
+    simulated.until(lambda: len(simulated.dead("guests")) == 2 and simulated.broker.figures("guests").delayed == 1)
+    assert sorted(e["email"] for e in simulated.effects("guest")) == ["a@x", "b@x"]
+    assert newer not in simulated.reasons("guests")
+    ((_, waiting),) = simulated.broker.peek_delayed("guests", 1)
     assert (waiting.id, h.ATTEMPTS in waiting.headers) == (newer, False)
     unknown = "its payload has version 3, and this worker knows version 2"
     assert h.text(waiting.headers, h.LAST_ERROR) == f"waits for newer code: {unknown}"
-    assert f"guests {newer} waits for newer code, next try in " in stage.log()
-    assert broken in stage.reasons("guests")
-    assert any("upgrade() from version 1 raised KeyError" in reason for reason in stage.reasons("guests").values())
+    assert f"guests {newer} waits for newer code, next try in " in simulated.log()
+    assert broken in simulated.reasons("guests")
+    assert any(
+        "upgrade() from version 1 raised KeyError" in reason for reason in simulated.reasons("guests").values()
+    )
 
 
-def test_a_worker_that_only_seems_to_consume_loses_nothing(stage: Stage) -> None:
-    stage.publish("wrapped", {"n": 1})
-    stage.consumer("--queue", "wrapped", app="tests.apps.wrapped")
-    stage.until(lambda: stage.dead("wrapped"))
-    (reason,) = stage.reasons("wrapped").values()
+def test_a_worker_that_only_seems_to_consume_loses_nothing(simulated: SimulatedStage) -> None:
+    simulated.publish("wrapped", {"n": 1})
+    simulated.consumer("--queue", "wrapped", app="tests.apps.wrapped")
+    simulated.until(lambda: simulated.dead("wrapped"))
+    (reason,) = simulated.reasons("wrapped").values()
     assert "TypeError: the worker returned a coroutine" in reason
 
 

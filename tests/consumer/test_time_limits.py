@@ -5,6 +5,7 @@ import time
 import pytest
 
 from postroom.wire import headers as h
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, alive
 
 
@@ -72,28 +73,28 @@ def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
     assert stage.stop(consumer) == 0
 
 
-def test_the_hard_limit_of_a_batch_buries_exactly_one(stage: Stage) -> None:
-    ids = stage.publish("timed_batch", {"n": 0}, {"do": "swallow"}, {"n": 2})
-    consumer = stage.consumer("--queue", "timed_batch", "--grace", "0.3")
-    stage.until(lambda: stage.dead("timed_batch") and stage.empty("timed_batch"))
-    assert stage.reasons("timed_batch") == {
+def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage) -> None:
+    ids = simulated.publish("timed_batch", {"n": 0}, {"do": "swallow"}, {"n": 2})
+    consumer = simulated.consumer("--queue", "timed_batch", "--grace", "0.3")
+    simulated.until(lambda: simulated.dead("timed_batch") and simulated.empty("timed_batch"))
+    assert simulated.reasons("timed_batch") == {
         ids[1]: "it killed 2 executors; the last was killed at its hard time limit"
     }
-    assert {n for done in stage.effects("batch done") for n in done["ns"]} == {0, 2}
-    assert stage.stop(consumer) == 0
+    assert {n for done in simulated.effects("batch done") for n in done["ns"]} == {0, 2}
+    assert simulated.stop(consumer) == 0
 
 
-def test_neighbours_get_their_grace_and_are_not_counted(stage: Stage) -> None:
-    (late,) = stage.publish("timed_threads", {"do": "swallow", "n": "late"})
-    stage.publish("timed_threads", {"do": "wait", "seconds": 0.4, "n": "neighbour"})
-    consumer = stage.consumer("--queue", "timed_threads", "--grace", "0.5")
-    stage.until(lambda: "late" in stage.ns("begin"))
+def test_neighbours_get_their_grace_and_are_not_counted(simulated: SimulatedStage) -> None:
+    (late,) = simulated.publish("timed_threads", {"do": "swallow", "n": "late"})
+    simulated.publish("timed_threads", {"do": "wait", "seconds": 0.4, "n": "neighbour"})
+    consumer = simulated.consumer("--queue", "timed_threads", "--grace", "0.5")
+    simulated.until(lambda: "late" in simulated.ns("begin"))
     # The last of them begin before the hard limit and go on after it.
-    stage.publish("timed_threads", *({"do": "wait", "seconds": 0.4, "n": n} for n in range(12)))
-    stage.until(lambda: stage.dead("timed_threads") and stage.empty("timed_threads"))
-    assert stage.reasons("timed_threads").keys() == {late}
-    assert set(range(12)) | {"neighbour"} <= set(stage.ns())
-    assert stage.stop(consumer) == 0
+    simulated.publish("timed_threads", *({"do": "wait", "seconds": 0.4, "n": n} for n in range(12)))
+    simulated.until(lambda: simulated.dead("timed_threads") and simulated.empty("timed_threads"))
+    assert simulated.reasons("timed_threads").keys() == {late}
+    assert set(range(12)) | {"neighbour"} <= set(simulated.ns())
+    assert simulated.stop(consumer) == 0
 
 
 def test_a_hard_limit_ends_the_whole_group(stage: Stage) -> None:
@@ -127,41 +128,41 @@ def pooled(stage, *flags):
     )
 
 
-def test_an_events_timeout_replaces_that_of_its_queue(stage):
-    (short,) = stage.publish("first", {"do": "loop"}, headers={h.TIMEOUT: 0.25})
-    stage.publish("hurried", {"do": "wait", "seconds": 1, "n": "long"}, headers={h.TIMEOUT: 60})
-    stage.publish("batches", {"n": "a"}, headers={h.TIMEOUT: 0.2})
-    stage.publish("batches", {"do": "wait", "seconds": 1, "n": "b"})
-    pooled(stage)
-    stage.until(lambda: stage.dead("first") and {"long", "a", "b"} <= set(stage.ns()))
-    assert "TimeLimitReached: over its limit of 0.25 s" in stage.reasons("first")[short]
-    assert stage.dead("hurried") == stage.dead("batches") == []
-    assert "another is started" not in stage.log()
+def test_an_events_timeout_replaces_that_of_its_queue(simulated):
+    (short,) = simulated.publish("first", {"do": "loop"}, headers={h.TIMEOUT: 0.25})
+    simulated.publish("hurried", {"do": "wait", "seconds": 1, "n": "long"}, headers={h.TIMEOUT: 60})
+    simulated.publish("batches", {"n": "a"}, headers={h.TIMEOUT: 0.2})
+    simulated.publish("batches", {"do": "wait", "seconds": 1, "n": "b"})
+    pooled(simulated)
+    simulated.until(lambda: simulated.dead("first") and {"long", "a", "b"} <= set(simulated.ns()))
+    assert "TimeLimitReached: over its limit of 0.25 s" in simulated.reasons("first")[short]
+    assert simulated.dead("hurried") == simulated.dead("batches") == []
+    assert "another is started" not in simulated.log()
 
 
 @pytest.mark.parametrize("do", ["swallow", "in C"])
-def test_an_events_hard_timeout_does_not_wait_for_other_events(stage, do):
-    stage.publish("first", {"do": "gate", "n": "neighbour"})
-    pooled(stage, "--processes", "1", "--threads", "2", "--kill-after", "3600")
-    stage.until(lambda: stage.ns("begin"))
-    (late,) = stage.publish("first", {"do": do}, headers={h.TIMEOUT: 0.2, h.HARD_TIMEOUT: 0.6})
-    stage.until(lambda: stage.dead("first"))
-    stage.open_gate()
-    stage.until(lambda: stage.ns() == ["neighbour"])
-    assert stage.reasons("first").keys() == {late}
-    assert "killed at its hard time limit" in stage.reasons("first")[late]
-    assert f"is killed because of first {late}; interrupted with it" in stage.log()
-    assert {effect["attempt"] for effect in stage.effects("begin")} == {1}
+def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
+    simulated.publish("first", {"do": "gate", "n": "neighbour"})
+    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "3600")
+    simulated.until(lambda: simulated.ns("begin"))
+    (late,) = simulated.publish("first", {"do": do}, headers={h.TIMEOUT: 0.2, h.HARD_TIMEOUT: 0.6})
+    simulated.until(lambda: simulated.dead("first"))
+    simulated.open_gate()
+    simulated.until(lambda: simulated.ns() == ["neighbour"])
+    assert simulated.reasons("first").keys() == {late}
+    assert "killed at its hard time limit" in simulated.reasons("first")[late]
+    assert f"is killed because of first {late}; interrupted with it" in simulated.log()
+    assert {effect["attempt"] for effect in simulated.effects("begin")} == {1}
 
 
-def test_an_events_hard_timeout_may_be_later_than_the_usual_one(stage):
-    stage.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
-    pooled(stage, "--kill-after", "0")
-    stage.until(lambda: stage.dead("first"))
-    assert time.monotonic() - stage.effects("begin")[0]["at"] > 1.5
+def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
+    simulated.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
+    pooled(simulated, "--kill-after", "0")
+    simulated.until(lambda: simulated.dead("first"))
+    assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(2.2, abs=0.2)
 
 
-def test_a_long_grace_period_does_not_postpone_the_hard_limit(stage):
-    stage.publish("hurried", {"do": "swallow"}, {"n": "next"})
-    pooled(stage, "--grace", "3600", "--kill-after", "0.2")
-    stage.until(lambda: stage.ns() == ["next"])
+def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
+    simulated.publish("hurried", {"do": "swallow"}, {"n": "next"})
+    pooled(simulated, "--grace", "3600", "--kill-after", "0.2")
+    simulated.until(lambda: simulated.ns() == ["next"])

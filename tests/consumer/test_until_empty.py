@@ -49,31 +49,31 @@ def test_it_waits_for_a_rate_limit_and_a_batch(anywhere, mode):
     assert sorted(anywhere.ns()) == list(range(6))
 
 
-def test_it_waits_for_events_that_it_has_postponed_for_a_limit(stage):
-    stage.publish("by_key", *({"n": n} for n in range(260)), headers={h.LIMIT_KEY: "one"})
-    assert run(stage, ["by_key"]) == 0, stage.log()
-    assert sorted(stage.ns()) == list(range(260))
+def test_it_waits_for_events_that_it_has_postponed_for_a_limit(simulated):
+    simulated.publish("by_key", *({"n": n} for n in range(260)), headers={h.LIMIT_KEY: "one"})
+    assert run(simulated, ["by_key"]) == 0, simulated.log()
+    assert sorted(simulated.ns()) == list(range(260))
 
 
-def test_it_waits_for_a_suspect_that_it_has_postponed(stage):
-    stage.publish("fragile", {"do": "os._exit", "n": "bad"})
-    assert run(stage, ["fragile"]) == 0, stage.log()
-    assert len(stage.dead("fragile")) == 1
+def test_it_waits_for_a_suspect_that_it_has_postponed(simulated):
+    simulated.publish("fragile", {"do": "os._exit", "n": "bad"})
+    assert run(simulated, ["fragile"]) == 0, simulated.log()
+    assert len(simulated.dead("fragile")) == 1
 
 
 @MODES
-def test_it_runs_the_parallel_steps_of_a_flow(stage, mode):
-    stage.publish("sums", [1, 2, 3])
-    assert run(stage, ["sums"], *mode) == 0, stage.log()
-    assert stage.ns() == [12]
+def test_it_runs_the_parallel_steps_of_a_flow(simulated, mode):
+    simulated.publish("sums", [1, 2, 3])
+    assert run(simulated, ["sums"], *mode) == 0, simulated.log()
+    assert simulated.ns() == [12]
 
 
-def test_it_publishes_a_tick_that_is_due_and_no_later_ones(stage):
-    assert run(stage, ["ticks"]) == 0, stage.log()  # the schedule begins
-    before, due = len(stage.ns()), time.monotonic() + 1
-    stage.until(lambda: time.monotonic() > due)
-    assert run(stage, ["ticks"]) == 0, stage.log()
-    assert len(stage.ns()) > before
+def test_it_publishes_a_tick_that_is_due_and_no_later_ones(simulated):
+    assert run(simulated, ["ticks"]) == 0, simulated.log()  # the schedule begins
+    before, due = len(simulated.ns()), time.monotonic() + 1
+    simulated.until(lambda: time.monotonic() > due)
+    assert run(simulated, ["ticks"]) == 0, simulated.log()
+    assert len(simulated.ns()) > before
 
 
 def test_it_does_not_wait_for_the_retry_of_an_ordered_event(anywhere):
@@ -91,12 +91,13 @@ def test_it_leaves_an_event_to_the_consumer_that_runs_it(anywhere):
     assert run(anywhere, ["plain"]) == 0, anywhere.log()
 
 
-def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(stage):
-    stage.publish("plain", {"do": "gate", "n": 1})
-    consumer = start(stage, ["plain"], impatient=True)
-    stage.until(lambda: stage.log().count("not finished yet: events of plain are running") == 2)
-    stage.open_gate()
+def test_it_says_why_it_goes_on_and_does_not_give_up_on_a_running_event(simulated):
+    simulated.publish("plain", {"do": "wait", "seconds": 130, "n": 1})
+    consumer = start(simulated, ["plain"])
+    simulated.until(lambda: simulated.log().count("not finished yet: events of plain are running") == 2, seconds=125)
+    assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(120, abs=1)
     assert consumer.wait(PATIENCE) == 0
+    assert simulated.ns() == [1]
 
 
 @MODES
@@ -113,11 +114,11 @@ def test_a_paused_queue_is_a_failure_only_if_it_has_events(anywhere, mode):
 
 
 @pytest.mark.parametrize("others", [[], ["plain"]])
-def test_a_worker_that_cannot_start_is_a_failure(stage, others):
-    stage.publish("plain", {"n": "plain"})
-    assert run(stage, ["broken", *others]) == 1, stage.log()
-    assert stage.ns() == others
-    assert "the queues may not be empty: the worker of broken cannot start" in stage.log()
+def test_a_worker_that_cannot_start_is_a_failure(simulated, others):
+    simulated.publish("plain", {"n": "plain"})
+    assert run(simulated, ["broken", *others]) == 1, simulated.log()
+    assert simulated.ns() == others
+    assert "the queues may not be empty: the worker of broken cannot start" in simulated.log()
 
 
 def test_an_import_that_kills_its_process_is_a_failure(stage):

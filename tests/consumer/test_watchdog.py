@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from testbed.rabbit import RabbitNode, free_ports
+from testbed.simulation.broker import SimulatedSession
 from testbed.swallow import Swallower
 from testbed.waiting import PATIENCE
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 ANEW = "none has come here for a minute: subscribing again"
@@ -103,14 +105,23 @@ def status(port: int, path: str = "/healthz") -> int:
         connection.close()
 
 
-@pytest.mark.rabbitmq
-def test_where_that_does_not_help_it_ends(rabbit_stage: Stage, swallower: Swallower) -> None:
-    swallower.swallowing = True
-    rabbit_stage.publish("plain", *({"n": n} for n in range(5)))
-    consumer = hurried(rabbit_stage, url=swallower.through(rabbit_stage.url))
-    assert consumer.wait(PATIENCE) == 1
-    assert ENDS in rabbit_stage.log(consumer)
-    rabbit_stage.until(lambda: rabbit_stage.broker.figures("plain").ready == 5)
+def test_where_that_does_not_help_it_ends(simulated: SimulatedStage, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def owed(session: SimulatedSession, queue: str) -> int:
+        return simulated.broker.figures(queue).ready
+
+    monkeypatch.setattr(SimulatedSession, "wake", lambda session: None)  # so it never delivers
+    monkeypatch.setattr(SimulatedSession, "owed", owed)
+    simulated.publish("plain", *({"n": n} for n in range(5)))
+    consumer = simulated.consumer("--queue", "plain")
+    time.sleep(59)
+    assert ANEW not in simulated.log()
+    time.sleep(2)
+    assert ANEW in simulated.log()
+    time.sleep(58)
+    assert consumer.poll() is None
+    assert consumer.wait(2) == 1
+    assert ENDS in simulated.log()
+    assert simulated.broker.figures("plain").ready == 5
 
 
 @pytest.mark.rabbitmq
@@ -126,6 +137,8 @@ def test_systemd_hears_nothing_while_it_is_deaf(rabbit_stage: Stage, swallower: 
         while heard[-1][0] != b"STOPPING=1":
             heard.append((systemd.recv(100), time.monotonic()))
             assert len(heard) < 500, rabbit_stage.log(consumer)
+    assert consumer.wait(PATIENCE) == 1
+    assert ENDS in rabbit_stage.log(consumer)
     assert heard[1][0] == b"READY=1"
     alive = [at for said, at in heard if said == b"WATCHDOG=1"]
     assert len(alive) > 5

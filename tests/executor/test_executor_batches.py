@@ -8,20 +8,21 @@ import pytest
 from postroom import BatchWorker, Event, assign_queue, current_events, queue_json_publish_many
 from postroom.testing.room import Room
 from postroom.wire import headers as h
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 
 
-def test_a_batch_is_due_when_full_or_old(stage: Stage) -> None:
-    stage.publish("batch", *({"n": n} for n in range(120)))
-    stage.consumer("--queue", "batch")
-    stage.until(lambda: len(stage.effects("batch done")) == 3 and stage.empty("batch"))
-    first, second, third = stage.effects("batch done")
+def test_a_batch_is_due_when_full_or_old(simulated: SimulatedStage) -> None:
+    simulated.publish("batch", *({"n": n} for n in range(120)))
+    simulated.consumer("--queue", "batch")
+    simulated.until(lambda: len(simulated.effects("batch done")) == 3 and simulated.empty("batch"))
+    first, second, third = simulated.effects("batch done")
     assert [len(e["ns"]) for e in (first, second, third)] == [50, 50, 20]
     assert first["ns"] + second["ns"] + third["ns"] == list(range(120))
     published = time.monotonic()
-    stage.publish("batch", {"n": "alone"})
-    stage.until(lambda: len(stage.effects("batch done")) == 4 and stage.empty("batch"))
-    assert stage.effects("batch done")[-1]["at"] - published >= 0.3, "it has waited for others"
+    simulated.publish("batch", {"n": "alone"})
+    simulated.until(lambda: len(simulated.effects("batch done")) == 4 and simulated.empty("batch"))
+    assert simulated.effects("batch done")[-1]["at"] - published >= 0.3, "it has waited for others"
 
 
 def test_a_batch_fails_alone(stage: Stage) -> None:
@@ -38,12 +39,12 @@ def test_a_batch_fails_alone(stage: Stage) -> None:
     )
 
 
-def test_a_segfault_in_a_batch_buries_exactly_one(stage: Stage) -> None:
-    ids = stage.publish("batch", *({"n": n, "do": "segfault" if n == 31 else "ok"} for n in range(50)))
-    stage.consumer("--queue", "batch")
-    stage.until(lambda: stage.dead("batch") and stage.empty("batch"))
-    assert stage.reasons("batch") == {ids[31]: "it killed 2 executors; the last was killed by signal SIGSEGV"}
-    done = [n for e in stage.effects("batch done") for n in e["ns"]]
+def test_a_segfault_in_a_batch_buries_exactly_one(simulated: SimulatedStage) -> None:
+    ids = simulated.publish("batch", *({"n": n, "do": "segfault" if n == 31 else "ok"} for n in range(50)))
+    simulated.consumer("--queue", "batch")
+    simulated.until(lambda: simulated.dead("batch") and simulated.empty("batch"))
+    assert simulated.reasons("batch") == {ids[31]: "it killed 2 executors; the last was killed by signal SIGSEGV"}
+    done = [n for e in simulated.effects("batch done") for n in e["ns"]]
     assert sorted(done) == sorted(set(range(50)) - {31})
 
 
@@ -51,7 +52,17 @@ def test_a_segfault_in_a_batch_buries_exactly_one(stage: Stage) -> None:
 @pytest.mark.parametrize(
     ("do", "size", "bad"), [("fail", 100, 61), ("os._exit", 8, 5), ("sleep", 3, 2), ("in C", 3, 2)]
 )
-def test_events_that_are_done_never_run_again(stage: Stage, queue: str, do: str, size: int, bad: int) -> None:
+def test_events_that_are_done_never_run_again(
+    simulated: SimulatedStage, queue: str, do: str, size: int, bad: int
+) -> None:
+    assert_each_is_sent_once(simulated, queue, do, size, bad)
+
+
+def test_events_that_are_done_survive_the_death_of_a_real_executor(stage: Stage) -> None:
+    assert_each_is_sent_once(stage, "mails", "os._exit", 8, 5)
+
+
+def assert_each_is_sent_once(stage: Stage, queue: str, do: str, size: int, bad: int) -> None:
     ids = stage.publish(queue, *({"n": n, "do": do if n == bad else "ok"} for n in range(size)))
     stage.consumer("--queue", queue, "--kill-after=1", app="tests.apps.mailing")
     stage.until(lambda: stage.dead(queue) and stage.empty(queue))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children
 
 
@@ -24,16 +25,16 @@ def test_two_processes(stage: Stage) -> None:
     stage.until(lambda: stage.empty("two"))
 
 
-def test_small_queues_share_an_executor(stage: Stage) -> None:
-    stage.publish("plain", {"do": "gate", "n": 0})
-    stage.publish("other", {"do": "gate", "n": 1})
-    consumer = stage.consumer("--queue", "plain", "--queue", "other")
-    stage.until(lambda: len(stage.ns("begin")) == 2)
-    assert len({e["pid"] for e in stage.effects("begin")}) == 1
-    stage.open_gate()
-    stage.until(lambda: stage.empty("plain") and stage.empty("other"))
-    assert stage.stop(consumer) == 0
-    assert len(stage.effects("start")) == len(stage.effects("stop")) == 1
+def test_small_queues_share_an_executor(simulated: SimulatedStage) -> None:
+    simulated.publish("plain", {"do": "gate", "n": 0})
+    simulated.publish("other", {"do": "gate", "n": 1})
+    consumer = simulated.consumer("--queue", "plain", "--queue", "other")
+    simulated.until(lambda: len(simulated.ns("begin")) == 2)
+    assert len({e["pid"] for e in simulated.effects("begin")}) == 1
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("plain") and simulated.empty("other"))
+    assert simulated.stop(consumer) == 0
+    assert len(simulated.effects("start")) == len(simulated.effects("stop")) == 1
 
 
 def test_slow_events_spread_over_two_consumers(stage: Stage) -> None:
@@ -65,20 +66,20 @@ def test_two_slow_events_go_to_two_new_consumers(stage: Stage) -> None:
     assert [stage.stop(each) for each in consumers] == [0, 0]
 
 
-def test_a_pause_gives_back_what_waits(stage: Stage) -> None:
-    stage.publish("plain", *({"do": "wait", "seconds": 0.05, "n": n} for n in range(10)))
-    stage.consumer("--queue", "plain")
-    stage.until(lambda: stage.empty("plain"))
-    stage.publish("plain", {"do": "gate", "n": "gate"}, *({"n": n} for n in range(10, 25)))
-    stage.until(lambda: "gate" in stage.ns("begin"))
-    stage.broker.pause("plain")
-    stage.until(lambda: stage.broker.figures("plain").ready == 15)
-    stage.open_gate()
-    stage.until(lambda: stage.broker.figures("plain").in_hand == 0)
-    assert stage.broker.figures("plain").ready == 15
-    stage.broker.resume("plain")
-    stage.until(lambda: stage.empty("plain"))
-    assert [n for n in stage.ns() if n != "gate"] == list(range(25))
+def test_a_pause_gives_back_what_waits(simulated: SimulatedStage) -> None:
+    simulated.publish("plain", *({"do": "wait", "seconds": 0.05, "n": n} for n in range(10)))
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: simulated.empty("plain"))
+    simulated.publish("plain", {"do": "gate", "n": "gate"}, *({"n": n} for n in range(10, 25)))
+    simulated.until(lambda: "gate" in simulated.ns("begin"))
+    simulated.broker.pause("plain")
+    simulated.until(lambda: simulated.broker.figures("plain").ready == 15)
+    simulated.open_gate()
+    simulated.until(lambda: simulated.broker.figures("plain").in_hand == 0)
+    assert simulated.broker.figures("plain").ready == 15
+    simulated.broker.resume("plain")
+    simulated.until(lambda: simulated.empty("plain"))
+    assert [n for n in simulated.ns() if n != "gate"] == list(range(25))
 
 
 @pytest.mark.slow  # tests/consumer/test_executor_process.py has its short form
