@@ -342,6 +342,27 @@ def test_who_missed_much_gets_all_of_it_in_order(start: Start, transport: Transp
     asyncio.run(listen())
 
 
+def test_polls_leave_no_gap_if_more_was_missed_than_fits_into_one_answer(start: Start) -> None:
+    server = start()
+
+    async def listen() -> list[int]:
+        since, found = await position(server), []
+        for number in range(12):
+            await asend_event([number, "x" * 30_000], to="all")
+        async with LiveClient(server.url, token(), since) as client:
+            await take(client, 12)  # the server has them all
+        async with LiveClient(server.url, token(), since, "poll") as client, asyncio.timeout(PATIENCE):
+            async for number, _ in client:
+                found.append(number)
+                if number == 0:
+                    await asend_event([12, "the last"], to="all")
+                elif number == 12:
+                    break
+        return found
+
+    assert asyncio.run(listen()) == list(range(13))
+
+
 def test_a_client_that_polls_is_not_refused_where_events_never_end(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

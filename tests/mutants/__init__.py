@@ -22,7 +22,7 @@ class Mutant(Struct, forbid_unknown_fields=True):
     promises: list[int]
     fault: str
     edits: list[Edit]
-    caught_by: str = ""
+    caught_by: str
 
     def sources(self, root: Path = ROOT) -> dict[Path, str]:
         """Returns the mutated text of each file. Raises ValueError if an edit no longer fits the source."""

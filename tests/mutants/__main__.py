@@ -14,6 +14,9 @@ from pathlib import Path
 from . import ROOT, Mutant, load
 
 CAUGHT = "caught"
+ERROR = re.compile(r"E  |[\w.]*(Error|Expired)\b")
+"""Matches a line that describes the failure. That of a simulated test is a plain traceback."""
+GAVE_UP = re.compile(r"AssertionError: not .*within [\d.]+ s|Timeout(Error|Expired)\b|Failed: Timeout")
 
 
 def main() -> int:
@@ -53,13 +56,14 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
         for path, text in originals.items():
             path.write_text(text)
     lines = ended.stdout.splitlines()
-    failed, errors = ([line for line in lines if line.startswith(start)] for start in ("FAILED ", "E  "))
+    failed = [line for line in lines if line.startswith("FAILED ")]
+    errors = [line for line in lines if ERROR.match(line)]
     evidence = "\n".join(f"    {line[:200]}" for line in [*failed, *errors[:2]] or lines[-1:])
     if ended.returncode == 0:
         return "survived", evidence
     if not failed:
         return "its tests could not run", evidence + ended.stderr
-    if any(re.search(r"not within [\d.]+ s", line) for line in errors):
+    if any(map(GAVE_UP.search, errors)):
         return "only a wait gave up", evidence
     return CAUGHT, evidence
 

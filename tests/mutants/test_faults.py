@@ -1,5 +1,7 @@
 """Keeps the mutants in step with the source and the tests, because ``make test`` does not apply them."""
 
+import re
+
 import pytest
 
 from . import ROOT, load
@@ -14,7 +16,10 @@ def test_a_mutant_fits_the_source_and_names_its_test(mutant):
         compile(text, path, "exec")
     file, *names = mutant.caught_by.partition("[")[0].split("::")
     assert names, "caught_by names a test"
-    assert f"def {names[-1]}(" in (ROOT / file).read_text()
+    text = (ROOT / file).read_text()
+    shared = re.findall(r"^from ([\w.]+) import \*", text, re.MULTILINE)  # a suite that several modules run
+    texts = [text, *((ROOT / f"{module.replace('.', '/')}.py").read_text() for module in shared)]
+    assert any(f"def {names[-1]}(" in each for each in texts)
 
 
 def test_every_promise_has_a_mutant():

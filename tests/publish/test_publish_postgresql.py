@@ -4,6 +4,7 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,8 @@ from postroom.brokers.connect import connect
 from postroom.errors import NotPublished, PublishError, PublishUnknown
 from testbed.database import Database
 from testbed.postgres import Postgres
-from testbed.waiting import PATIENCE
+from testbed.proxy import Proxy
+from testbed.waiting import PATIENCE, eventually
 from tests import forked
 from tests.brokers.conformance.fork import in_fork
 from tests.brokers.conformance.site import ids, message, messages
@@ -85,6 +87,22 @@ def test_nothing_that_is_confirmed_is_lost_with_the_server(
     assert len(there) == len(set(there))
     assert set(confirmed) <= set(there) <= {*confirmed, *unknown}
     assert not refused
+
+
+def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
+    postgres_server: Postgres, database: Database
+) -> None:
+    with (
+        closing(Proxy(postgres_server.port)) as proxy,
+        closing(connect(proxy.through(postgres_server.address("publishing")))) as broker,
+        ThreadPoolExecutor() as pool,
+    ):
+        broker.publish("mails", [message()], 0, PATIENCE)
+        proxy.down.held = True
+        publishing = pool.submit(broker.publish, "mails", [sent := message()], 0, PATIENCE)
+        eventually(lambda: sent.id in rows(database, IN_ORDER), "it is committed")
+        proxy.heal()
+        assert isinstance(publishing.exception(), PublishUnknown), "the event is in the queue"
 
 
 def test_a_server_that_does_not_answer(database: Database, broker: Broker) -> None:

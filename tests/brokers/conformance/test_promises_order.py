@@ -44,12 +44,17 @@ def test_events_of_a_key_come_in_order(site: Site, broker: Broker, queue: str) -
     eventually(lambda: broker.figures(queue).ready == 0, "nothing waits")
 
 
-def test_while_one_consumer_has_a_key_no_other_gets_its_followers(site: Site, broker: Broker, queue: str) -> None:
+@pytest.mark.parametrize("early", [2, 1], ids=["waiting", "later"])
+def test_while_one_consumer_has_a_key_no_other_gets_its_followers(
+    site: Site, broker: Broker, queue: str, early: int
+) -> None:
     first, second = site.consumer(), site.consumer()
-    broker.publish(queue, sent := keyed("a", "a", "a"), 0, 30)
+    sent = keyed("a", "a", "a")
+    broker.publish(queue, sent[:early], 0, 30)
     first.subscribe_ordered(queue, 1)
     (held,) = first.next(queue, 1)
     assert held.message.id == sent[0].id
+    broker.publish(queue, sent[early:], 0, 30)
     second.subscribe_ordered(queue, 10)
     eventually(lambda: broker.figures(queue).consumers == 2, "both consume")
     time.sleep(0.3)

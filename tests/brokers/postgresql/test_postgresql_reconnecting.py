@@ -1,6 +1,7 @@
 """What a session keeps when its connection ends, and how it learns that the database has lost its past."""
 
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 
@@ -88,6 +89,23 @@ def test_a_silent_connection_is_given_up(
     monkeypatch.setattr(session_thread, "SILENCE_WITH_KEYS", 0.0)
     proxy.hold()
     assert "does not answer" in holder.wait_lost()
+
+
+def test_a_session_that_has_worked_outlasts_a_refused_login(
+    site: PostgreSQL, remote: Site, proxy: Proxy, broker: Broker, queue: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only at the start is this error a reason to give up."""
+    others = set(threading.enumerate())
+    consumer = remote.consumer()
+    (thread,) = (each for each in set(threading.enumerate()) - others if "session" in each.name)
+    consumer.subscribe(queue, 1)
+    site.server.execute(f'ALTER ROLE "{site.database}" NOLOGIN')
+    proxy.cut()
+    eventually(lambda: "is not permitted to log in" in caplog.text or not thread.is_alive(), "its login is refused")
+    assert thread.is_alive(), "the session reconnects for ever"
+    site.server.execute(f'ALTER ROLE "{site.database}" LOGIN')
+    broker.publish(queue, sent := messages(1), 0, 30)
+    assert ids(consumer.next(queue, 1)) == ids(sent)
 
 
 def test_only_a_crash_rewinds_the_database(site: PostgreSQL, broker: Broker, queue: str) -> None:

@@ -62,3 +62,13 @@ def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):
             assert transition(stored, Delivered("shop", wake_up, "probe"))[1] is Action.RUN
             assert transition(None, Delivered("shop", wake_up, "probe")) == (None, Action.IGNORE)
             events.append(wake_up)
+
+
+def test_a_redelivered_wake_up_arms_the_suspension_that_it_has_stored():
+    """Its executor may have died before it published the timer, and then nothing else would wake the flow."""
+    stored, _ = transition(None, Delivered("shop", START, "first"))
+    stored, _ = transition(stored, Suspends("first", Suspension("sleep", until=9.0)))
+    wake_up = Message(START.id, START.body, {h.RUNNER: wake_up_token(stored.record, "timer")}, 5.0)
+    stored, _ = transition(stored, Delivered("shop", wake_up, "second"))
+    stored, _ = transition(stored, Suspends("second", Suspension("sleep", until=19.0)))
+    assert transition(stored, Delivered("shop", wake_up, "third")) == (stored, Action.ARM)

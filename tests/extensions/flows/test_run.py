@@ -354,3 +354,19 @@ def test_a_failure_that_the_flow_wraps_runs_again_after_a_requeue(postroom):
     requeue("shop")
     postroom.drain()
     assert (event_status("shop", event).state, effects) == ("done", ["ship"])
+
+
+def test_a_finished_step_that_returns_nothing_never_runs_again(postroom):
+    sent = []
+
+    def send_mail(order):
+        sent.append(order)
+
+    @flow("orders")
+    def fulfil(run, order: int):
+        run.step(send_mail, order)
+        run.sleep(60)
+
+    queue_json_publish("orders", 7)
+    postroom.drain()
+    assert sent == [7]
