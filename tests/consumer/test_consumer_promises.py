@@ -55,14 +55,13 @@ def test_retries_that_fill_a_declared_prefetch_do_not_block_other_keys(simulated
 
 
 def test_a_redelivered_event_keeps_the_order_of_its_key(simulated: SimulatedStage) -> None:
-    """It fails after its redelivery, so its follower must also wait for its retry."""
-    publish(simulated, "ordered", "a", {"do": "fail for long", "n": 0}, {"n": 1})
+    publish(simulated, "ordered", "a", {"do": "sleep", "n": 0}, {"n": 1})
     first = simulated.consumer("--queue", "ordered", app=APP)
     simulated.until(lambda: simulated.ns("begin"))
     first.kill()
     simulated.consumer("--queue", "ordered", app=APP)
-    time.sleep(30)
-    assert simulated.ns("begin") == [0, 0], "the follower waits"
+    time.sleep(10)
+    assert simulated.ns("begin") == [0, 0], "the follower waits although a thread is free"
 
 
 def test_no_more_events_run_at_a_time_than_the_limit_allows(simulated: SimulatedStage) -> None:

@@ -1,5 +1,5 @@
-"""``python -m tests.mutants [NAME …] [--tests ARGUMENT …]``: applies each mutant to a copy of the project, and runs the
-test that must catch it. It ends with a line of JSON, and with status 1 unless all were caught."""
+"""``python -m tests.mutants [NAME …] [--tests ARGUMENT …]``: applies each mutant to a copy of the project, and runs
+the test that must catch it. It ends with a line of JSON, and with status 1 unless all were caught."""
 
 import argparse
 import json

@@ -45,6 +45,7 @@ def rows(database: Database, select: str) -> list[Any]:
 
 
 IN_ORDER = "SELECT id FROM postroom.events WHERE lane = 'mails' ORDER BY seq"
+WAITING_TO_WRITE = "SELECT pid FROM pg_locks WHERE NOT granted AND mode = 'RowExclusiveLock'"
 
 
 def test_a_restart_of_the_server_is_not_noticed(
@@ -98,8 +99,11 @@ def test_the_outcome_is_unknown_if_the_answer_to_the_commit_is_lost(
         ThreadPoolExecutor() as pool,
     ):
         broker.publish("mails", [message()], 0, PATIENCE)
-        proxy.down.held = True
-        publishing = pool.submit(broker.publish, "mails", [sent := message()], 0, PATIENCE)
+        with psycopg.connect(database.url.replace("+psycopg", "")) as locks:
+            locks.execute("LOCK postroom.events IN ACCESS EXCLUSIVE MODE")
+            publishing = pool.submit(broker.publish, "mails", [sent := message()], 0, PATIENCE)
+            eventually(lambda: rows(database, WAITING_TO_WRITE), "the server has the insert")
+            proxy.down.held = True
         eventually(lambda: sent.id in rows(database, IN_ORDER), "it is committed")
         proxy.heal()
         assert isinstance(publishing.exception(), PublishUnknown), "the event is in the queue"
