@@ -14,6 +14,11 @@ def book(number: int) -> None:
     runtime.current().database.execute("INSERT INTO entries VALUES (%s)", [number])
 
 
+@assign_queue(Queue("charges", int, max_attempts=1), once=True, keep_results=60)
+def charge(number: int) -> int:
+    return number
+
+
 @assign_queue("report", every=60)
 def report(tick: Tick) -> None:
     note("end", n=current_event().id)

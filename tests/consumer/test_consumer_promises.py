@@ -9,16 +9,19 @@ import time
 
 import pytest
 
+from postroom import event_status
+from postroom.brokers.base import SweepAction
 from postroom.wire import headers as h
+from testbed.simulation.kernel import Process
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.test_key_order import publish
 
 APP = "tests.apps.promised"
 
 
-@pytest.mark.parametrize("moment", ["commit", "answer to commit"])
-def test_once_has_one_effect_if_the_executor_dies_at_the_commit(simulated: SimulatedStage, moment: str) -> None:
-    kernel, database, killed = simulated.machine.kernel, simulated.machine.database, []
+def kill_first_at(simulated: SimulatedStage, moment: str) -> list[Process]:
+    """Kills the first process that reaches this step, and then adds it to the list."""
+    kernel, killed = simulated.machine.kernel, []
 
     def kill_once(process, step: str) -> bool:
         if step != moment or killed:
@@ -27,13 +30,31 @@ def test_once_has_one_effect_if_the_executor_dies_at_the_commit(simulated: Simul
         kernel.call_later(0, lambda: process.signal(signal.SIGKILL))
         return True
 
-    database.execute("CREATE TABLE entries (number)")
     kernel.traps.append(kill_once)
+    return killed
+
+
+@pytest.mark.parametrize("moment", ["commit", "answer to commit"])
+def test_once_has_one_effect_if_the_executor_dies_at_the_commit(simulated: SimulatedStage, moment: str) -> None:
+    database = simulated.machine.database
+    database.execute("CREATE TABLE entries (number)")
+    killed = kill_first_at(simulated, moment)
     simulated.publish("deposits", 7)
     simulated.consumer("--queue", "deposits", app=APP)
     simulated.until(lambda: killed and simulated.empty("deposits"))
     assert killed[0].status == -signal.SIGKILL
     assert database.execute("SELECT number FROM entries") == [(7,)], "the event has its effect exactly once"
+
+
+def test_a_dead_letter_that_once_skips_after_a_requeue_is_not_dead_any_more(simulated: SimulatedStage) -> None:
+    kill_first_at(simulated, "answer to commit")
+    (event,) = simulated.publish("charges", 7)
+    simulated.consumer("--queue", "charges", app=APP)
+    simulated.until(lambda: simulated.dead("charges"))
+    assert event_status("charges", event).state == "dead"
+    simulated.broker.sweep_dead("charges", lambda letter: SweepAction.REQUEUE)
+    simulated.until(lambda: simulated.empty("charges"))
+    assert event_status("charges", event).state == "unknown"
 
 
 def test_the_attempts_of_an_ordered_event_are_counted_across_consumers(simulated: SimulatedStage) -> None:

@@ -174,6 +174,14 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     assert (stored.count(b'"ada@'), stored.count(b'"nada@')) == (0, 3)
 
 
+def test_it_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_held(simulated):
+    simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
+    simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2)
+    (left,) = erase(simulated.broker, Value("ada-4711"), delete=True).left
+    assert "keeps a hash of the value" in left
+
+
 def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simulated, monkeypatch):
     """Until its first write, which takes a while here, the history does not know that a consumer buffers attempts."""
     append = HistoryStore.append

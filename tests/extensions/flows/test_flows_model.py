@@ -43,6 +43,10 @@ IDLE = 1000
 
 REGRESSIONS = {
     "an async flow catches a timeout": (Program((Wait(seconds=60),), is_async=True), History()),
+    "a failing step is left if the flow is cancelled at a step that a deploy has added": (
+        Program((Added(), Added("other partial"), Step(behaviour="failing"), Added("mail"))),
+        History((Deploy(1), Notify(5, deadline=1, event_id="first"), Deploy(9), Requeue(3, 2, False), Cancel(2, 2))),
+    ),
     "a flow that is done cannot be cancelled": (
         Program((Sleep(), Step())),
         History((Twice(after=18, seconds=HOUR), Cancel(after=12))),
