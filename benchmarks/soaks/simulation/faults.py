@@ -33,7 +33,7 @@ def draw(plan: Plan) -> list[Step]:
     """Returns the faults of a round. Rounds with few of them leave the checker few excuses."""
     chance = Random(f"{plan.seed} simulated faults")
     weights = {name: kind.weight for name, kind in FAULTS.items() if kind.applies(plan)}
-    names = chance.choices(list(weights), list(weights.values()), k=chance.choice((0, 2, 6, 12, 24, 40)))
+    names = chance.choices(list(weights), list(weights.values()), k=chance.choice((0, 2, 6, 12, 24, 48, 96)))
     times = sorted(round(chance.uniform(0.2, 4 + len(names) / 2), 3) for _ in names)
     return [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
 

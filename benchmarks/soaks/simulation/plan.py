@@ -25,6 +25,7 @@ def draw(seed: int) -> Plan:
         for workload in plan.tasks:
             workload.recycle_events = recycle_events
     plan.steps = faults.draw(plan)
+    plan.pause = max(plan.pause, len(plan.steps) / 120)  # so that a long round does not have more events
     return plan
 
 
