@@ -30,8 +30,11 @@ def main() -> int:
     verdicts = {}
     with tempfile.TemporaryDirectory(prefix="postroom-mutants-") as folder:
         copy = Path(shutil.copytree(ROOT, Path(folder, "project"), ignore=shutil.ignore_patterns(".*")))
-        for name in args.names or mutants:
-            verdicts[name], evidence = _try(mutants[name], copy, args.tests or [mutants[name].caught_by])
+        tests = {name: args.tests or [mutants[name].caught_by] for name in args.names or mutants}
+        if (ended := _pytest(copy, args.tests or [each for (each,) in tests.values()])).returncode:
+            sys.exit(f"{ended.stdout}{ended.stderr}These tests must pass without a mutant, or they prove nothing.")
+        for name, its in tests.items():
+            verdicts[name], evidence = _try(mutants[name], copy, its)
             print(f"{name}: {verdicts[name]}\n{evidence}", file=sys.stderr, flush=True)
     others = {name: verdict for name, verdict in verdicts.items() if verdict != CAUGHT}
     print(json.dumps({"mutants": len(verdicts), "caught": len(verdicts) - len(others), "not_caught": others}))
@@ -45,13 +48,7 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
     for path, text in mutated.items():
         path.write_text(text)
     try:
-        ended = subprocess.run(
-            [sys.executable, "-m", "pytest", "-x", "-m", "not slow", "--tb=short", "--show-capture=no", *tests],
-            cwd=copy,
-            env=os.environ | {"PYTHONPATH": str(copy / "src"), "CI": "true"},
-            capture_output=True,
-            text=True,
-        )
+        ended = _pytest(copy, tests)
     finally:
         for path, text in originals.items():
             path.write_text(text)
@@ -66,6 +63,16 @@ def _try(mutant: Mutant, copy: Path, tests: list[str]) -> tuple[str, str]:
     if any(map(GAVE_UP.search, errors)):
         return "only a wait gave up", evidence
     return CAUGHT, evidence
+
+
+def _pytest(copy: Path, tests: list[str]) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", "pytest", "-x", "-m", "not slow", "--tb=short", "--show-capture=no", *tests],
+        cwd=copy,
+        env=os.environ | {"PYTHONPATH": str(copy / "src"), "CI": "true"},
+        capture_output=True,
+        text=True,
+    )
 
 
 if __name__ == "__main__":
