@@ -17,8 +17,8 @@ STARTS = {"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.sys
 """Python's audit events for the start of a process. The fork server of ``multiprocessing`` has none, so the few tests
 that use it run too."""
 
-EXEMPT = ("testbed.simulation", "tests.django_projects.projects")
-"""The modules whose processes only isolate a test: a simulation's fork, and the pytest of a Django project."""
+EXEMPT = ("testbed.simulation", "tests.benchmarks.test_simulation", "tests.django_projects.projects")
+"""The modules whose processes only isolate a test: those of a simulation, and the pytest of a Django project."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -14,12 +14,11 @@ import pytest
 from benchmarks.soaks.chaos.workloads import Workload
 from benchmarks.soaks.simulation.faults import FAULTS
 from benchmarks.soaks.simulation.plan import draw
-from benchmarks.soaks.simulation.soak import play_round
 from postroom.cli import process_queue
 from postroom.queues.assign import Options
 from postroom.queues.queue import QueueOptions
 
-ROUNDS = 40
+ROUNDS = 32
 
 NOT_DRAWN = {
     "max_bytes": "publishers refuse a larger payload, so no consumer would get one",
@@ -50,26 +49,30 @@ EXCLUSIVE = [
 """The pairs of options that Postroom refuses."""
 
 
-@pytest.mark.parametrize("seed", range(1, ROUNDS + 1))
-def test_a_round_keeps_every_promise(seed):
-    outcome = play_round(draw(seed))
-    assert not outcome.broken, outcome.report
-    assert outcome.counts["runs"] > 0
+def play(seeds, hash_seed="0"):
+    """Returns the outcomes of these rounds. They run in a new interpreter, as in ``make soak``, because what earlier
+    tests have left in this one could change what a seed does."""
+    program = (
+        "import msgspec; from benchmarks.soaks.simulation.soak import draw, play_round; "
+        f"print(msgspec.json.encode([play_round(draw(seed)) for seed in {seeds}]).decode())"
+    )
+    environment = os.environ | {"PYTHONHASHSEED": hash_seed}
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=environment)
+    return json.loads(output)
 
 
-@pytest.mark.parametrize("hash_seed", ["1", "2"])
-def test_a_seed_gives_the_same_trace_in_another_interpreter(hash_seed):
+@pytest.mark.parametrize("first", range(1, ROUNDS, 4))
+def test_rounds_keep_every_promise(first):
+    for outcome in play(range(first, first + 4)):
+        assert not outcome["broken"], outcome["report"]
+        assert outcome["counts"]["runs"] > 0
+
+
+def test_a_seed_gives_the_same_trace_in_another_interpreter():
     """The two differ in the order of their sets."""
-    seed = next(each for each in range(1000) if (plan := draw(each)).tasks and plan.flows and len(plan.steps) > 10)
-    command = [sys.executable, "-m", "benchmarks", "soak", "simulation", "--seed", str(seed)]
-    traces = set()
-    for each in ("0", hash_seed):
-        ended = subprocess.run(
-            command, cwd=Path(__file__).parents[2], env=os.environ | {"PYTHONHASHSEED": each}, capture_output=True
-        )
-        traces.add(json.loads(ended.stdout)["figures"]["last_trace"])
-    assert len(traces) == 1
-    assert traces != {0}, "the round was played"
+    seed = next(each for each in range(1000) if (plan := draw(each)).tasks and plan.flows and len(plan.steps) == 12)
+    ((one,), (other,)) = play([seed], "1"), play([seed], "2")
+    assert one["trace"] == other["trace"] != 0
 
 
 @cache

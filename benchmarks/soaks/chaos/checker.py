@@ -377,6 +377,8 @@ def result(round: Round) -> Findings:
             right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
             if event.workload.once and event.requeues and reasons.for_a_crash(round, event):
                 right += [("unknown", None)] * bool(right)  # it was buried after its commit, which cost its result
+            if event.workload.unique and reasons.for_a_duplicate(round, event):
+                right += [("unknown", None)] * bool(right)  # it lost its outcome, and then another has replaced it
             status = round.state.results.get(event.id)
             if right and status not in right:
                 yield f"its status is {status}, not {right[0]}", [event]

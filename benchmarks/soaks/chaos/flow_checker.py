@@ -9,6 +9,9 @@ from .programs import COMPENSATION, MAX_ATTEMPTS, TIMED_OUT, Place, Step, steps_
 PRECISION = 0.1
 """Seconds by which a sleep or a timeout may end early, including the drift between the clocks."""
 
+MAX_CRASHES = 3
+"""The default of ``max_crashes``, which the queues of flows have."""
+
 Findings = Iterator[tuple[str, list[Flow]]]
 
 
@@ -35,6 +38,8 @@ def flow_buried(round: Round) -> Findings:
         for letter in flow.letters:
             if letter.crashes and letter.crashes <= len(reasons.for_a_crash(round, flow)):
                 continue
+            if "failed: its executor" in letter.reason and len(reasons.for_a_crash(round, flow)) >= MAX_CRASHES:
+                continue  # a child or a parallel step has crashed
             if not any(_has_failed_for_good(round, flow, step) for step in flow.steps):
                 yield f"no step has failed for good, but it was buried: {letter.reason}", [flow]
     # The history does not have the ids of children and parallel steps, so their letters can only be counted. The
