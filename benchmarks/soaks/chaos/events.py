@@ -183,10 +183,16 @@ class Round:
         self.faults += [
             Fault(run.at, run.until, HARD_TIMEOUT, Harm.KILL_EXECUTOR, [run.node], run.pid, event.id)
             for event in self.events
-            if event.publish.hangs and event.publish.hard_timeout
+            if event.publish.hangs
             for run in event.runs
+            if event.publish.hard_timeout or self._is_killed_in_a_freeze(run)
         ]
         self.faults.sort(key=lambda fault: fault.at)
+
+    def _is_killed_in_a_freeze(self, run: Run) -> bool:
+        """Whether a run may have reached its hard time limit because it could not react to the soft one."""
+        freezes = [each for each in self.faults if each.harm in (Harm.STALL, Harm.EXPIRE) and run.node in each.nodes]
+        return run.outcome == "killed" and any(each.at < run.until + 1 and run.at < each.until for each in freezes)
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""

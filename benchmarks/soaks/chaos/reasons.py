@@ -278,7 +278,7 @@ def _repeats_its_publish(round: Round, fault: Fault, event: Event) -> bool:
 def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
     if is_caused_by_another(fault, event) and not event.workload.is_task:
         return False  # only an event that was running alone is blamed
-    done = any(run.outcome == "done" and run.until < fault.at for run in event.runs)
+    done = not isinstance(event, Flow) and any(run.outcome == "done" and run.until < fault.at for run in event.runs)
     if fault.harm is Harm.KILL_EXECUTOR and event.publish.at < fault.until and not done:
         return True  # the executor may have started the event, and have died before the worker recorded that
     if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and not set(fault.nodes).isdisjoint(round.plan.consumers):
