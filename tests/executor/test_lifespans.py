@@ -12,11 +12,14 @@ LIFE = ["plain starts", "app starts", "worker starts", "worker stops", "app ends
 
 @pytest.mark.parametrize(("flags", "processes"), [((), 2), (("--in-process",), 1)])
 def test_each_process_runs_them_once_around_its_workers(stage: Stage, flags: tuple[str, ...], processes: int) -> None:
-    stage.publish("single", *({"n": n} for n in range(6)))
+    stage.publish("single", {"n": 0, "do": "gate"}, *({"n": n} for n in range(1, 6)))
     stage.publish("synchronous", {"n": 6})
     pool = flags or ("--processes", "2")
     consumer = stage.consumer("--queue", "single", "--queue", "synchronous", *pool, app=APP)
-    stage.until(lambda: len(stage.ns()) == 7 and stage.ns("life").count("worker starts") == processes)
+    # A stop kills an executor that is not ready. The second one is, once it has run an event beside the gate.
+    stage.until(lambda: processes == 1 or set(stage.ns()) - {6})
+    stage.open_gate()
+    stage.until(lambda: len(stage.ns()) == 7)
     assert stage.stop(consumer) == 0
     assert all(each["is_ours"] for each in stage.effects("end"))
     lives = defaultdict(list)
