@@ -4,6 +4,8 @@ from collections import Counter
 
 import pytest
 
+from postroom.wire import headers as h
+from testbed.simulation.broker import SimulatedSession
 from testbed.waiting import PATIENCE
 from tests.celery.shop import Shop
 from tests.project import Project
@@ -127,3 +129,24 @@ def test_an_event_is_not_blamed_for_a_task_that_crashes_beside_it(simulated, mon
     assert simulated.reasons("payments") == {}
     assert simulated.reasons("celery.celery").keys() == {task.id}
     assert (simulated.ns("begin"), simulated.ns()) == (["neighbour", "killer", "neighbour"], ["neighbour"])
+
+
+def test_a_task_does_not_run_again_if_the_connection_is_lost_just_after_its_process(simulated, monkeypatch) -> None:
+    """The connection fails while the consumer hands the crashed task to a worker, which is to report it as lost."""
+    from tests.apps.celery_tasks import work
+
+    note_starts = SimulatedSession.note_starts
+
+    async def lose_the_connection_first(session, deliveries):
+        if h.CRASHES in deliveries[0].message.headers:
+            monkeypatch.setattr(SimulatedSession, "note_starts", note_starts)
+            session.lose()
+        return await note_starts(session, deliveries)
+
+    monkeypatch.setattr(SimulatedSession, "note_starts", lose_the_connection_first)
+    monkeypatch.setenv("POSTROOM_CELERY", "tests.apps.celery_tasks:app")
+    work.delay(do="kill", n="killer")
+    simulated.consumer("--all", "-c", "2", app="tests.apps.celery_tasks")
+    simulated.until(lambda: simulated.dead("celery.celery"))
+    assert "the broker is gone" in simulated.log()
+    assert simulated.ns("begin") == ["killer"]

@@ -92,6 +92,8 @@ class InFlight:
             known = self._taken_back.get(_mark(delivery))
             if known is not None and (delivery.returns or known.void):  # a rewound database has counted no return
                 del self._taken_back[_mark(delivery)]
+                if not known.void:  # the broker may not have stored the latest changes, such as a counted crash
+                    delivery.message.headers = delivery.message.headers | known.delivery.message.headers
                 known.delivery, known.held, known.stop_at = delivery, True, math.inf
                 self._events[known] = None
                 return known
