@@ -5,7 +5,6 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
-from functools import partial
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from typing import Any
@@ -114,4 +113,4 @@ def get_handler(number: int) -> Any:
 
 def print_stacks(number: int, **_: Any) -> None:
     """Replaces ``faulthandler.register``."""
-    set_handler(number, partial(print, "the stacks were requested by signal"))
+    set_handler(number, lambda *_: print("the stacks were requested by signal"))

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from argparse import ArgumentParser
 from functools import cache
+from inspect import signature
 from itertools import combinations
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from benchmarks.soaks.simulation.faults import FAULTS
 from benchmarks.soaks.simulation.plan import draw
 from postroom.cli import process_queue
 from postroom.queues.assign import Options
-from postroom.queues.queue import QueueOptions
+from postroom.queues.queue import Queue, QueueOptions
 
 ROUNDS = 32
 
@@ -92,9 +93,13 @@ def test_every_option_is_drawn_or_exempted():
     process_queue.add_arguments(parser)
     flags = {word.rstrip(",") for word in parser.format_help().split("options:")[1].split() if word[:2] == "--"}
     known = {*QueueOptions.__annotations__, *Options.__struct_fields__, "retry_rules", *flags} - {"--all"}
+    known |= {name for name, each in signature(Queue.__init__).parameters.items() if each.kind is each.KEYWORD_ONLY}
     drawn = {name for plan in plans() for workload in plan.workloads for name in options_of(workload)}
     drawn |= {word for plan in plans() for node in plan.consumers for word in plan.flags(node) if word[:2] == "--"}
-    assert known - drawn == set(NOT_DRAWN), "draw a new option in benchmarks/soaks/simulation/plan.py, or exempt it"
+    assert known - drawn == set(NOT_DRAWN), (
+        "give a new option a field of Workload or Plan in benchmarks/soaks/chaos, and draw it in "
+        "benchmarks/soaks/simulation/plan.py; or add it to NOT_DRAWN"
+    )
 
 
 def test_the_options_of_a_queue_are_drawn_in_all_pairs_that_postroom_accepts():

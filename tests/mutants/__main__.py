@@ -26,7 +26,12 @@ def main() -> int:
     parser.add_argument("--tests", nargs=argparse.REMAINDER, help="arguments of pytest, in the place of caught_by")
     args = parser.parse_args()
     if unknown := set(args.names) - mutants.keys():
-        parser.error(f"there is no mutant {min(unknown)}")
+        parser.error(f"there is no mutant {min(unknown)}; choose from {', '.join(mutants)}")
+    try:
+        for name in args.names or mutants:
+            mutants[name].sources()
+    except ValueError as error:
+        sys.exit(str(error))
     verdicts = {}
     with tempfile.TemporaryDirectory(prefix="postroom-mutants-") as folder:
         copy = Path(shutil.copytree(ROOT, Path(folder, "project"), ignore=shutil.ignore_patterns(".*")))

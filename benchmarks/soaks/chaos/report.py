@@ -15,6 +15,8 @@ from .workloads import Workload
 
 SHOWN = 3
 """Violations of each rule that are shown with their events."""
+LONGEST_STORY = 30
+"""Lines that are shown of what happened to one event."""
 
 
 def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], folder: Path) -> str:
@@ -25,25 +27,25 @@ def failure(plan: Plan, records: Sequence[Record], violations: list[Violation], 
         f"FAILED: seed {plan.seed} on {plan.broker}: {dict(counts)}",
         f"  repeat: {command(plan)}",
         f"  logs and history: {folder}",
-        f"  database: {plan.database} with {plan.framework}; nodes: {' '.join(plan.nodes)}",
-        f"  behind PgBouncer: {plan.pooled or 'none'}",
-        *(f"  {node}: {' '.join(flags)}" for node in plan.consumers if (flags := plan.flags(node))),
-        *(f"  workload: {_options(each)}" for each in plan.workloads),
-        f"  flows: {plan.flows}; a schedule every: {plan.every}",
     ]
-    for fault in round.faults:
-        victims = "all" if fault.nodes == plan.nodes else f"{' '.join(fault.nodes)} {fault.pid or ''}"
-        times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
-        lines.append(f"  {times} {fault.name} ({fault.harm.name}): {victims} {fault.how}")
     events = {event.id: event for event in (*round.events, *round.flows)}
     for rule in counts:
         for violation in [each for each in violations if each.rule == rule][:SHOWN]:
             lines.append(f"  {rule}: {violation.text}")
             for name in dict.fromkeys(violation.events):
-                event = events[name]
-                outcome = f"{event.status} {event.result}" if isinstance(event, Flow) else f"{event.effects} effects"
-                lines.append(f"    {name}: {outcome}, dead letters: {event.letters}")
-                lines += (f"      {at - zero:7.3f} {text}" for at, text in sorted(_story(event, zero)))
+                lines += _about(events.pop(name), zero) if name in events else [f"    {name}: see above"]
+    lines.append("  faults:")
+    for fault in round.faults:
+        victims = "all" if fault.nodes == plan.nodes else " ".join(fault.nodes)
+        victims += f", pid {fault.pid}" if fault.pid else ""
+        times = f"{fault.at - zero:7.3f} to {fault.until - zero:7.3f}"
+        lines.append(f"    {times} {fault.name} ({fault.harm.name}): {victims} {fault.how}")
+    lines.append(f"  nodes: {' '.join(plan.nodes)}")
+    if plan.broker != SIMULATED:
+        lines.append(f"  database: {plan.database} with {plan.framework}; behind PgBouncer: {plan.pooled or 'none'}")
+    lines += (f"  {node}: {' '.join(flags)}" for node in plan.consumers if (flags := plan.flags(node)))
+    lines += (f"  workload: {_options(each)}" for each in plan.workloads)
+    lines.append(f"  flows: {plan.flows}; a schedule every: {plan.every}")
     return "\n".join(lines)
 
 
@@ -52,6 +54,14 @@ def command(plan: Plan) -> str:
     if plan.broker == SIMULATED:
         return f"make soak CASE=simulation SEED={plan.seed}"
     return f"make soak CASE=chaos BROKER={plan.broker} SEED={plan.seed} FRAMEWORK={plan.framework}"
+
+
+def _about(event: Event, zero: float) -> list[str]:
+    outcome = f"{event.status} {event.result}" if isinstance(event, Flow) else f"{event.effects} effects"
+    story = [f"      {at - zero:7.3f} {text}" for at, text in sorted(_story(event, zero))]
+    if (hidden := len(story) - LONGEST_STORY) > 1:
+        story[LONGEST_STORY // 2 : -LONGEST_STORY // 2] = [f"      … {hidden} more lines"]
+    return [f"    {event.id}: {outcome}, dead letters: {event.letters}", *story]
 
 
 def _options(workload: Workload) -> str:

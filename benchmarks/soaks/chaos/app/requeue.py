@@ -17,21 +17,18 @@ from .queues import PLAN, repaired
 
 def main(queue: str) -> None:
     by_search = any(workload.queue == queue and workload.retries_by_search for workload in PLAN.workloads)
-    # A child flow is resumed by requeuing its parent.
-    for letter in [each for each in dead_letters(queue) if not each.id.startswith("step-")][-3:]:
+    letters = dead_letters(queue)
+    # The history knows neither the tasks of Celery's schedule nor child flows, whose parents are requeued instead.
+    published = {each.event: each for each in History(folder()).read() if isinstance(each, Publish)}
+    for letter in [each for each in letters if each.id in published][-3:]:
         with contextlib.suppress(FileExistsError):
             repaired(letter.id).touch(exist_ok=False)
             write(Requeue(time.monotonic(), letter.id))
-            if by_search and has_order(letter.id):
+            if by_search and published[letter.id].has_order:
                 found = search(letter.id, "--state", "dead", "--retry", "--yes")
                 write(Retried(time.monotonic(), letter.id, found))
             else:
                 postroom("dead", "requeue", queue, letter.id)
-
-
-def has_order(event: str) -> bool:
-    records = History(folder()).read()
-    return any(isinstance(each, Publish) and each.event == event and each.has_order for each in records)
 
 
 if __name__ == "__main__":
