@@ -132,6 +132,16 @@ class TestLiveness:
         assert Story().publish("a").fault(Harm.DISCONNECT, 5, 65).run("a", 70).broken() == []
         assert Story().publish("a").publish("b").run("b", 1, 65).run("a", 70).broken() == []
 
+    @pytest.mark.parametrize(("delay", "broken"), [(1, []), (0, ["liveness"])])
+    def test_a_delayed_event_may_be_late_after_a_restart_of_rabbitmq(self, delay, broken):
+        story = Story("rabbitmq").publish("a", delay=delay).fault(Harm.DISCONNECT, 0.5, 5)
+        assert story.run("a", 150).broken() == broken
+
+    def test_an_event_that_may_be_gone_does_not_wait(self):
+        assert Story().publish("a", outcome="unknown").broken(idle=90) == []
+        assert Story().publish("a").cancel("a", 1, None).broken(idle=90) == []
+        assert Story(unique=True).publish("a").publish("b", 1).run("b", 2).broken(idle=90) == []
+
     def test_a_later_restart_does_not_hide_a_stall(self):
         assert Story().publish("a").fault(Harm.KILL, 69).run("a", 70).broken() == ["liveness"]
 
@@ -152,6 +162,35 @@ class TestBounds:
         story.run("a", 20, outcome="failed", node=TWO).run("a", 30, outcome="failed", node=TWO, attempt=2).dead("a")
         assert "bounds" in story.broken()
 
+    def test_a_requeue_or_a_lost_outcome_allows_another_failure(self):
+        def twice():
+            return Story(max_attempts=1).publish("a").run("a", 10, outcome="failed").run("a", 30, outcome="failed")
+
+        requeued = twice().dead("a")
+        requeued.records.append(Requeue(20, "a"))
+        assert requeued.broken() == []
+        assert twice().dead("a").fault(Harm.KILL, 10.6, nodes=[ONE]).broken() == []
+        assert twice().dead("a").fault(Harm.KILL, 10.6, nodes=[TWO]).broken() == ["bounds", "duplicate"]
+
+    @pytest.mark.parametrize(("size", "crashes", "broken"), [(4, 4, []), (4, 5, ["bounds"]), (None, 4, ["bounds"])])
+    def test_a_batch_may_crash_until_it_is_halved_to_one_event(self, size, crashes, broken):
+        story = Story(max_crashes=1, batch_size=size).publish("a").dead("a", crashes=1)
+        for number in range(crashes):
+            story.crash("a", 10 + 10 * number)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("pid", "broken"), [(EXECUTOR + 1, []), (EXECUTOR, ["blame"])])
+    def test_only_an_event_that_ran_alone_is_buried_for_a_crash(self, pid, broken):
+        story = Story(max_crashes=1).publish("a").publish("b").crash("a", 10, pid=EXECUTOR).dead("a", crashes=1)
+        story.crash("b", 10, pid=pid).run("b", 20, pid=1)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("killed", "broken"), [(15, []), (5, ["blame"])])
+    def test_a_suspect_may_be_charged_with_a_later_crash_that_left_no_run(self, killed, broken):
+        story = Story().publish("a").publish("b").crash("a", 10, pid=EXECUTOR).run("b", 10, outcome="killed")
+        story.fault(Harm.KILL_EXECUTOR, killed, nodes=[ONE], pid=9).run("b", 20, pid=1)
+        assert story.run("a", 30, pid=1, attempt=2).broken() == broken
+
     @pytest.mark.parametrize(("attempt", "broken"), [(1, []), (2, ["blame"])])
     def test_only_an_event_that_ran_alone_is_charged_with_a_crash(self, attempt, broken):
         story = Story().publish("a").publish("b").run("a", 10, outcome="killed").run("b", 10, outcome="killed")
@@ -163,6 +202,22 @@ class TestBounds:
         story = Story(rate=2)
         for number in range(6):
             story.publish(str(number)).run(str(number), 10 + number * interval)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("frozen", "broken"), [(8, []), (1, ["rate"]), (20, ["rate"])])
+    def test_a_freeze_may_bring_starts_together(self, frozen, broken):
+        story = Story(rate=2).fault(Harm.STALL, frozen, frozen + 2, [ONE])
+        for number in range(5):
+            story.publish(str(number)).run(str(number), 10 + number * 0.1)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(
+        ("options", "broken"), [({"limit_by_key": True}, []), ({"unique": True}, []), ({}, ["rate"])]
+    )
+    def test_a_rate_applies_to_each_key_only_if_the_queue_has_keys(self, options, broken):
+        story = Story(rate=2, **options)
+        for key in "abcde":
+            story.publish(key, key=key).run(key, 10)
         assert story.broken() == broken
 
 
@@ -292,6 +347,14 @@ class TestCeleryTasks:
     def test_a_stop_does_not_interrupt_a_task(self):
         assert self.interrupted(Harm.STOP, REJECTING).run("a", 10).broken() == ["duplicate"]
 
+    @pytest.mark.parametrize(
+        ("options", "node", "broken"), [(LATE, ONE, []), (LATE, TWO, ["duplicate"]), ({}, ONE, ["duplicate"])]
+    )
+    def test_a_stop_with_grace_repeats_a_task_with_acks_late(self, options, node, broken):
+        story = self.story(**options).publish("a", queue=TASKS).run("a", 1, 2, "killed")
+        story.plan.options = {node: ["--grace", "0.5"]}
+        assert story.fault(Harm.STOP, 1.5, 2.1, [ONE]).run("a", 10).broken() == broken
+
     def test_a_hard_time_limit_buries_its_own_task_and_repeats_a_neighbour_with_acks_late(self):
         story = (
             self.story(acks_late=True).publish("a", queue=TASKS, hangs=True, hard_timeout=1).publish("b", queue=TASKS)
@@ -316,6 +379,20 @@ class TestCeleryTasks:
     def test_a_lost_consumer_may_bury_a_task_that_was_about_to_start(self, node, published, broken):
         story = self.story().publish("a", published, queue=TASKS).fault(Harm.KILL, 1, nodes=[node])
         assert story.dead("a", crashes=1).broken() == broken
+
+    @pytest.mark.parametrize(
+        ("outcome", "node", "broken"), [("failed", ONE, []), ("failed", RELAY, ["buried"]), ("done", ONE, ["buried"])]
+    )
+    def test_a_lost_consumer_may_bury_a_retry_that_was_about_to_start(self, outcome, node, broken):
+        story = self.story().publish("a", queue=TASKS).run("a", 1, outcome=outcome)
+        assert story.fault(Harm.KILL, 20, nodes=[node]).dead("a", crashes=1).broken() == broken
+
+    @pytest.mark.parametrize(("queue", "broken"), [(TASKS, []), ("jobs", ["buried"])])
+    def test_only_a_task_is_buried_for_the_crash_of_a_neighbour(self, queue, broken):
+        story = self.story()
+        story.plan.workloads.append(Workload(queue="jobs"))
+        story.publish("a", queue=TASKS).crash("a", 1).dead("a", crashes=1)
+        assert story.publish("b", queue=queue).dead("b", crashes=1).broken() == broken
 
     @pytest.mark.parametrize(
         ("pids", "broken"), [((1, 2), []), ((1, 1), ["concurrency"]), ((1, 2, 3), ["concurrency"])]
@@ -402,6 +479,19 @@ class TestBuried:
         story = Story(max_attempts=1).publish("a").run("a", 1, outcome="killed").dead("a", crashes=1)
         assert story.broken() == ["buried"]
         assert story.fault(Harm.KILL_EXECUTOR, 1.5, nodes=[ONE], pid=EXECUTOR).broken() == []
+
+    @pytest.mark.parametrize(
+        ("harm", "at", "node", "broken"),
+        [
+            (Harm.KILL, 20, TWO, []),
+            (Harm.KILL, 5, TWO, ["buried"]),
+            (Harm.KILL, 20, RELAY, ["buried"]),
+            (Harm.STOP, 20, TWO, ["buried"]),
+        ],
+    )
+    def test_a_lost_consumer_counts_as_a_crash_of_a_suspect_that_was_about_to_start(self, harm, at, node, broken):
+        story = Story(max_crashes=2).publish("a").crash("a", 10).dead("a", crashes=2)
+        assert story.fault(harm, at, nodes=[node]).broken() == broken
 
 
 class TestAttempts:
@@ -566,12 +656,47 @@ class TestSizes:
             ((1, 2), Harm.KILL_EXECUTOR, 1, []),
             ((1, 2), Harm.KILL_EXECUTOR, 21, ["threads"]),
             ((1, 2), Harm.STALL, 1, ["threads"]),
+            ((1, 2), Harm.RELOAD, 1, ["threads"]),
             ((1, 1), Harm.KILL_EXECUTOR, 1, ["threads"]),
             ((1, 2, 3), Harm.KILL_EXECUTOR, 1, ["threads"]),
         ],
     )
     def test_after_a_crash_one_suspect_runs_in_addition(self, pids, harm, at, broken):
         assert self.together(*pids, pool=Pool(1, 1)).fault(harm, at, nodes=[ONE], pid=9).broken() == broken
+
+    @pytest.mark.parametrize(
+        ("at", "node", "pid", "broken"),
+        [
+            (20.5, ONE, 2, []),
+            (20.5, ONE, 1, ["concurrency"]),
+            (20.5, TWO, 2, ["concurrency"]),
+            (21.5, ONE, 2, ["concurrency"]),
+        ],
+    )
+    def test_after_a_reload_the_old_executor_finishes_beside_the_new_one(self, at, node, pid, broken):
+        story = self.together(1, concurrency=1).fault(Harm.RELOAD, at, nodes=[node])
+        assert story.publish("a").run("a", 21, pid=pid).broken() == broken
+
+    @pytest.mark.parametrize(
+        ("dedicated", "pids", "broken"), [(True, [2], []), (False, [2], ["threads"]), (True, [2, 3], ["concurrency"])]
+    )
+    def test_a_dedicated_queue_runs_beside_the_pool(self, dedicated, pids, broken):
+        story = self.together(1, pool=Pool(1, 1))
+        story.plan.workloads.append(Workload(queue="other", dedicated=dedicated, concurrency=None, processes=None))
+        for pid in pids:
+            story.publish(f"other-{pid}", queue="other").run(f"other-{pid}", 21, pid=pid)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("size", "events", "broken"), [(4, 5, []), (4, 6, ["recycle"]), (None, 3, ["recycle"])])
+    def test_a_process_may_exceed_recycle_events_to_complete_a_batch(self, size, events, broken):
+        assert self.together(*[1] * events, recycle_events=2, batch_size=size).broken() == broken
+
+    @pytest.mark.parametrize(("size", "broken"), [(2, []), (None, ["recycle"])])
+    def test_the_halves_of_a_batch_do_not_count_again(self, size, broken):
+        story = Story(recycle_events=2, batch_size=size)
+        for event in "ab":
+            story.publish(event).run(event, 1, outcome="postponed").run(event, 2)
+        assert story.broken() == broken
 
     def test_a_process_runs_no_more_than_recycle_events(self):
         story = Story(recycle_events=2).publish("a").publish("b").publish("c")
@@ -597,6 +722,24 @@ class TestTimeLimits:
         assert self.interrupted(2).broken() == ["time_limit"]
         assert self.interrupted(31).broken() == []
         assert self.interrupted(31, timeout=120).broken() == ["time_limit"]
+
+    def test_an_event_without_a_limit_has_that_of_its_queue(self):
+        story = self.interrupted(31)
+        story.plan.workloads[0].timeout = 600
+        assert story.broken() == ["time_limit"]
+
+    @pytest.mark.parametrize(("hangs", "broken"), [(True, []), (False, ["buried"])])
+    def test_the_cancellation_of_an_async_worker_that_hangs_is_a_failure(self, hangs, broken):
+        story = Story(max_attempts=1, is_async=True).publish("a", timeout=1, hangs=hangs).dead("a")
+        assert story.run("a", 1, 2, "aborted", error="CancelledError()").broken() == broken
+
+    @pytest.mark.parametrize(
+        ("frozen", "node", "broken"),
+        [(21, ONE, []), (21, TWO, ["buried"]), (1, ONE, ["buried"]), (40, ONE, ["buried"])],
+    )
+    def test_a_freeze_may_carry_an_event_that_hangs_to_its_hard_limit(self, frozen, node, broken):
+        story = Story(max_attempts=1).publish("a", timeout=1, hangs=True).run("a", 20.5, 21, "killed")
+        assert story.fault(Harm.STALL, frozen, frozen + 10, [node]).dead("a", crashes=1).broken() == broken
 
     @pytest.mark.parametrize(("until", "broken"), [(2.5, []), (10, ["time_limit"])])
     def test_a_hard_limit_kills_the_executor(self, until, broken):
@@ -633,6 +776,26 @@ class TestOtherPromises:
         story = Story(keep_results=True).publish("a").run("a", 1)
         story.state.results["a"] = status
         assert story.broken() == broken
+
+    @pytest.mark.parametrize(
+        ("once", "crashes", "broken"), [(True, True, False), (True, False, True), (False, True, True)]
+    )
+    def test_once_loses_the_result_of_an_event_that_is_buried_after_its_commit(self, once, crashes, broken):
+        story = Story(keep_results=True, once=once, max_attempts=1).publish("a").run("a", 1)
+        story.state.results["a"] = ("unknown", None)
+        if crashes:
+            story.fault(Harm.KILL_EXECUTOR, 1.6, nodes=[ONE], pid=EXECUTOR)
+        assert story.broken() == ["result"]
+        story.records.append(Requeue(10, "a"))
+        assert story.run("a", 11, outcome="skipped").broken() == ["result"] * broken
+
+    @pytest.mark.parametrize(
+        ("unique", "node", "broken"), [(True, ONE, []), (True, TWO, ["result"]), (False, ONE, ["result"])]
+    )
+    def test_unique_may_replace_an_event_whose_outcome_was_lost(self, unique, node, broken):
+        story = Story(keep_results=True, unique=unique).publish("a").run("a", 1).fault(Harm.KILL, 1.6, nodes=[node])
+        story.state.results = {"a": ("unknown", None), "b": ("done", result_of("b"))}
+        assert story.publish("b", 2).run("b", 10).broken() == broken
 
     def test_nothing_is_left(self):
         story = Story()
@@ -733,6 +896,21 @@ class TestTheEndOfAFlow:
         assert story.broken() == ["flow_buried"]
         assert story.fault(Harm.KILL_EXECUTOR, 1.2, nodes=[ONE], pid=EXECUTOR).broken() == []
 
+    @pytest.mark.parametrize(("harm", "broken"), [(Harm.KILL_EXECUTOR, []), (Harm.STALL, ["flow_buried"])])
+    def test_a_flow_may_crash_after_a_finished_step(self, harm, broken):
+        story = FlowStory(STEP, STEP).step(0, 1).dead("f", crashes=1)
+        assert story.fault(harm, 20, nodes=[ONE], pid=9).broken() == broken
+
+    @pytest.mark.parametrize(
+        ("kills", "error", "broken"),
+        [(3, "its executor died", []), (2, "its executor died", ["flow_buried"]), (3, "KeyError", ["flow_buried"])],
+    )
+    def test_three_crashes_of_a_child_bury_its_parent(self, kills, error, broken):
+        story = FlowStory(Operation("child", operations=[STEP])).dead("f", f"step 'child' failed: {error}")
+        for at in range(10, 10 + 10 * kills, 10):
+            story.step((0, 0), at, "killed").fault(Harm.KILL_EXECUTOR, at + 0.2, nodes=[ONE], pid=EXECUTOR)
+        assert story.broken() == broken
+
     def test_a_dead_flow_has_a_dead_letter(self):
         story = FlowStory(STEP).step(0, 1, "buried")
         story.state.results["f"] = ("dead", None)
@@ -779,9 +957,16 @@ class TestSteps:
     def test_a_stop_cuts_a_step_only_after_its_grace(self, until, broken):
         assert self.twice("killed").fault(Harm.STOP, 21.1, until, [ONE]).broken() == broken
 
+    @pytest.mark.parametrize(("node", "broken"), [(ONE, []), (TWO, ["step_repeated"])])
+    def test_each_consumer_has_its_own_grace(self, node, broken):
+        story = self.twice("killed").fault(Harm.STOP, 21.1, 22, [ONE])
+        story.plan.options = {node: ["--grace", "0.5"]}
+        assert story.broken() == broken
+
     def test_two_consumers_hold_a_step_only_if_a_fault_has_duplicated_its_event(self):
         story = FlowStory(STEP).step(0, 21).step(0, 21.2, node=TWO).returns("f:0")
         assert story.fault(Harm.KILL, 10, nodes=[PUBLISHER]).broken() == ["step_repeated"]
+        assert story.fault(Harm.RELOAD, 10, nodes=[ONE]).broken() == ["step_repeated"]
         assert story.fault(Harm.KILL, 10, nodes=[ONE]).broken() == []
 
     def late(self):
@@ -859,6 +1044,11 @@ class TestCancelledFlows:
     def test_it_does_not_end_as_done(self):
         story = FlowStory(STEP).cancel("f", 1, True).step(0, 2).returns("f:0")
         assert story.broken() == ["flow_cancel"]
+
+    @pytest.mark.parametrize(("cancelled", "broken"), [(4, []), (2, ["flow_cancel"])])
+    def test_a_flow_without_a_step_left_ends_normally(self, cancelled, broken):
+        story = FlowStory(STEP, ONCE).step(0, 1).step(1, 3, effect=True).returns("f:0", "f:1")
+        assert story.cancel("f", cancelled, True).broken() == broken
 
     def test_a_refused_cancellation_changes_nothing(self):
         assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]
