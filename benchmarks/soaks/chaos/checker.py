@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from . import flow_checker, reasons
 from .events import HARD_TIMEOUT, Event, Flow, Removal, Round, Run
-from .history import CRASH, Record, Removed, result_of
+from .history import CRASH, Harm, Record, Removed, result_of
 from .plan import Plan
 from .programs import SYNC
 from .workloads import CELERY_PROCESSES
@@ -118,12 +118,14 @@ def bounds(round: Round) -> Findings:
         if not crashes and failures <= workload.max_attempts:
             continue
         faults = [fault for fault in reasons.for_a_second_copy(round, event, math.inf) if fault not in crashes]
-        lives = (1 + len(event.requeues)) * (1 + len(faults))
-        among_others = (workload.batch_size or 1).bit_length()  # a batch is halved until the event is alone
+        kills = sum(fault.harm is Harm.KILL_EXECUTOR for fault in faults)  # each loses an outcome, but copies nothing
+        lives = (1 + len(event.requeues)) * (1 + len(faults) - kills)
+        # A batch is halved until the event is alone. Each crash of a task counts.
+        among_others = 0 if workload.is_task else (workload.batch_size or 1).bit_length()
         most = RUNS_OF_A_TASK if workload.is_task else min(workload.max_crashes, workload.max_attempts)
-        if failures > lives * workload.max_attempts:
+        if failures > lives * workload.max_attempts + kills:
             yield f"it failed {failures} times, and has {workload.max_attempts} attempts", [event]
-        elif len(crashes) > lives * (most + among_others):
+        elif len(crashes) > lives * (most + among_others) + kills:
             yield f"it ended its executor {len(crashes)} times, and may do so {most} times", [event]
 
 
@@ -136,7 +138,8 @@ def liveness(round: Round) -> Findings:
         for since, until in _gaps([*faults, *runs, (round.state.at, round.state.at)], IDLE):
             waiting = [event for event in events if _waits(round, event, until - IDLE, until)]
             if waiting:
-                yield f"it was due, but {workload.queue} ran nothing for {until - since:.0f} s", waiting[:1]
+                seconds = until - max(since, waiting[0].publish.at)
+                yield f"it was due, but {workload.queue} ran nothing for {seconds:.0f} s", waiting[:1]
 
 
 def duplicate(round: Round) -> Findings:
@@ -291,10 +294,16 @@ def rate(round: Round) -> Findings:
         for events in round.by_key(workload) if workload.rate else []:
             runs = sorted(_runs_of(events), key=lambda pair: pair[1].at)
             for (first, earlier), (last, later) in zip(runs, runs[RATE_WINDOW:], strict=False):
-                is_disturbed = any(
-                    fault.at < later.at and earlier.at < fault.until + round.plan.margin for fault in round.faults
-                )
-                if later.at - earlier.at < (RATE_WINDOW - 1) / workload.rate and not is_disturbed:
+                faults = [
+                    fault
+                    for fault in round.faults
+                    if fault.at < later.at and earlier.at < fault.until + round.plan.margin
+                    if not set(fault.nodes).isdisjoint(round.plan.consumers)
+                ]
+                if any(fault.harm not in (Harm.KILL, Harm.STOP) for fault in faults):
+                    continue
+                # After each restart, one event may start too early.
+                if later.at - earlier.at < (RATE_WINDOW - 1 - len(faults)) / workload.rate:
                     yield f"{RATE_WINDOW + 1} started within {later.at - earlier.at:.2f} s", [first, last]
                     break
 
@@ -341,9 +350,10 @@ def time_limit(round: Round) -> Findings:
     for event, run in _runs_of(round.events):
         soft, hard, usual = event.publish.timeout, event.publish.hard_timeout, event.workload.timeout
         first, last, lasted = soft or hard or usual, hard or soft or usual, run.until - run.at
+        errors = ("TimeLimitReached", "SoftTimeLimit") + ("CancelledError",) * event.publish.hangs
         if event.publish.hangs and run.until > reasons.interrupted_by(round, run, last):
             yield f"it ran for {lasted:.1f} s, and its limit is {last:g} s", [event]
-        elif run.error.startswith(("TimeLimitReached", "SoftTimeLimit")) and lasted < first - round.plan.margin:
+        elif run.error.startswith(errors) and lasted < first - round.plan.margin:
             yield f"it was interrupted after {lasted:.1f} s, and its limit is {first:g} s", [event]
 
 
@@ -375,9 +385,15 @@ def result(round: Round) -> Findings:
     for event in round.events:
         if event.workload.keep_results and reasons.exists(round, event) and not event.may_be_cancelled:
             right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
-            if event.workload.once and event.requeues and reasons.for_a_crash(round, event):
+            is_skipped = event.requeues and event.effects and event.runs[-1].outcome == "skipped"
+            if event.workload.once and is_skipped and reasons.for_a_crash(round, event):
                 right += [("unknown", None)] * bool(right)  # it was buried after its commit, which cost its result
-            if event.workload.unique and reasons.for_a_duplicate(round, event):
+            is_replaced = event.workload.unique and any(
+                other is not event and other.workload is event.workload and other.publish.key == event.publish.key
+                for other in round.events
+                if other.runs and _replaces(other, event)
+            )
+            if is_replaced and reasons.for_a_duplicate(round, event):
                 right += [("unknown", None)] * bool(right)  # it lost its outcome, and then another has replaced it
             status = round.state.results.get(event.id)
             if right and status not in right:
@@ -445,8 +461,10 @@ def _waits(round: Round, event: Event, since: float, until: float) -> bool:
     """Whether the event was certainly due throughout this time, and had yet to run for the first time."""
     if event.answer is None or not reasons.exists(round, event) or event.may_be_cancelled:
         return False
-    if event.publish.delay and round.plan.broker == "rabbitmq":  # after a restart it may be minutes late
-        return False
+    if event.publish.delay and round.plan.broker == "rabbitmq":  # after a restart it may be three minutes late
+        ends = [each.until for each in round.faults if each.harm is Harm.DISCONNECT and each.at < until]
+        if any(since < max(end, event.answer.at + event.publish.delay) + 180 for end in ends):
+            return False
     is_unstarted = event.runs[0].at >= until if event.runs else not (event.letters or event.workload.unique)
     return is_unstarted and event.answer.at + event.publish.delay <= since
 
@@ -468,9 +486,9 @@ def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findi
         events = [event for event, _ in running]
         if max(pids.values()) > each:
             yield f"an executor of {node} ran {max(pids.values())} at the same time, and may run {each}", events
-        elif len(running) > total and not reasons.for_two_pools(round, running[0][1], running[-1][1]):
+        elif len(running) > (most := total * (1 + reasons.for_more_pools(round, running[0][1], running[-1][1]))):
             suspect = any(pids[run.pid] == 1 and reasons.for_a_suspect(round, event, run) for event, run in running)
-            if len(running) > total + suspect:
+            if len(running) > most + suspect:
                 yield f"{node} ran {len(running)} at the same time, and may run {total}", events
 
 

@@ -185,14 +185,15 @@ class Round:
             for event in self.events
             if event.publish.hangs
             for run in event.runs
-            if event.publish.hard_timeout or self._is_killed_in_a_freeze(run)
+            if event.publish.hard_timeout or self._is_killed_in_a_freeze(event, run)
         ]
         self.faults.sort(key=lambda fault: fault.at)
 
-    def _is_killed_in_a_freeze(self, run: Run) -> bool:
+    def _is_killed_in_a_freeze(self, event: Event, run: Run) -> bool:
         """Whether a run may have reached its hard time limit because it could not react to the soft one."""
         freezes = [each for each in self.faults if each.harm in (Harm.STALL, Harm.EXPIRE) and run.node in each.nodes]
-        return run.outcome == "killed" and any(each.at < run.until + 1 and run.at < each.until for each in freezes)
+        limit = run.at + (event.publish.timeout or event.workload.timeout)
+        return run.outcome == "killed" and any(each.at < run.until + 1 and limit < each.until + 1 for each in freezes)
 
     def by_key(self, workload: Workload) -> list[list[Event]]:
         """The events of a queue, grouped by key. A limit without ``limit_by`` makes them one group."""

@@ -38,7 +38,9 @@ def flow_buried(round: Round) -> Findings:
         for letter in flow.letters:
             if letter.crashes and letter.crashes <= len(reasons.for_a_crash(round, flow)):
                 continue
-            if "failed: its executor" in letter.reason and len(reasons.for_a_crash(round, flow)) >= MAX_CRASHES:
+            has_parts = any(each.kind in ("child", "each") for each in flow.operations)
+            is_crash_of_a_part = has_parts and "failed: its executor" in letter.reason
+            if is_crash_of_a_part and len(reasons.for_a_crash(round, flow)) >= MAX_CRASHES:
                 continue  # a child or a parallel step has crashed
             if not any(_has_failed_for_good(round, flow, step) for step in flow.steps):
                 yield f"no step has failed for good, but it was buried: {letter.reason}", [flow]
@@ -156,7 +158,7 @@ def flow_cancel(round: Round) -> Findings:
         if reasons.for_a_second_start(round, flow):
             continue
         last = flow.steps.get(Step(flow.id, (len(flow.operations) - 1,)), [])
-        if flow.status == "done" and any(run.at < flow.cancelled.at for run in last):
+        if flow.status == "done" and last and last[-1].at < flow.cancelled.at:
             continue  # it had no step left
         if flow.status != "unknown":
             yield f"it was cancelled, but its status is {flow.status!r}", [flow]

@@ -65,10 +65,10 @@ def for_a_suspect(round: Round, event: Event, run: Run) -> list[Fault]:
     ]
 
 
-def for_two_pools(round: Round, earlier: Run, later: Run) -> bool:
-    """Whether a reload may have come between two runs on one node, so that they are in different pools."""
+def for_more_pools(round: Round, earlier: Run, later: Run) -> int:
+    """How many reloads may have come between two runs on one node. Each of them starts another pool."""
     reloads = [fault.at for fault in round.faults if fault.harm is Harm.RELOAD and earlier.node in fault.nodes]
-    return any(at < later.at and earlier.at < _settled(round, earlier.node, at) for at in reloads)
+    return sum(at < later.at and earlier.at < _settled(round, earlier.node, at) for at in reloads)
 
 
 def interrupted_by(round: Round, run: Run, limit: float) -> float:
@@ -122,7 +122,9 @@ def for_a_repeated_tick(round: Round, tick: Ticked) -> list[Fault]:
     return [
         fault
         for fault in round.faults
-        if fault.harm is not Harm.STALL and fault.at < tick.at and due < fault.until + round.plan.margin
+        if fault.harm not in (Harm.STALL, Harm.RELOAD)
+        and fault.at < tick.at
+        and due < fault.until + round.plan.margin
     ]
 
 
@@ -284,8 +286,14 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
     if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and not set(fault.nodes).isdisjoint(round.plan.consumers):
         # The broker records the start of a task, or of a suspect, before an executor gets it.
         if event.workload.is_task and all(run.outcome == "failed" for run in event.runs if run.at < fault.at):
-            return event.publish.at < fault.until
-        if not done and any(run.outcome == "killed" and run.until < fault.at for run in event.runs):
+            went_on = not event.workload.acks_late and any(run.at > fault.until for run in event.runs)
+            if event.publish.at < fault.until and (not went_on or event.requeues or event.publish.transaction):
+                return True
+        killed = [run for run in event.runs if run.outcome == "killed" and run.until < fault.at]
+        causes = (
+            [each for each in round.faults if each.harm is not Harm.STOP and each.at < fault.at] if killed else []
+        )
+        if not done and any(_voids(round, cause, event, run) for cause in causes for run in killed):
             return True
     return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
 
