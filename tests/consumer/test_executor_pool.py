@@ -4,6 +4,8 @@ import itertools
 import json
 from pathlib import Path
 
+import pytest
+
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children
@@ -126,6 +128,39 @@ def test_recycling_by_memory(stage: Stage) -> None:
     stage.until(lambda: len(stage.ns()) == 4 and stage.empty("fat"))
     stage.until(lambda: len(children(consumer.pid)) == 1 and children(consumer.pid) != [first])
     assert stage.stop(consumer) == 0
+
+
+def test_recycling_by_memory_when_no_event_succeeds(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--queue", "leaking", app="tests.apps.recycling")
+    simulated.publish("leaking", {"do": "fail"})
+    simulated.until(lambda: simulated.dead("leaking"))
+    (begun,) = simulated.effects("begin")
+    simulated.until(lambda: not simulated.alive(begun["pid"]))
+    assert len(simulated.children(consumer.pid)) == 1
+
+
+def test_a_queue_is_left_to_others_while_a_spent_executor_has_no_successor(simulated: SimulatedStage) -> None:
+    simulated.consumer("--queue", "connected", app="tests.apps.recycling", AWAY="away")
+    simulated.until(lambda: simulated.broker.figures("connected").consumers == 1)
+    (simulated.folder / "away").touch()
+    simulated.publish("connected", *({"n": n} for n in range(10)))
+    simulated.until(lambda: "connected cannot start" in simulated.log() and len(simulated.ns()) == 3)
+    simulated.until(lambda: simulated.broker.figures("connected").ready == 7)
+    assert simulated.broker.figures("connected").consumers == 0
+    (simulated.folder / "away").unlink()
+    simulated.until(lambda: simulated.empty("connected"))
+    assert sorted(simulated.ns()) == list(range(10))
+    assert "connected can start again" in simulated.log()
+
+
+@pytest.mark.parametrize("seconds", [0, 7, 15])
+def test_a_recycled_worker_has_the_grace_period_to_stop(simulated: SimulatedStage, seconds: float) -> None:
+    simulated.publish("connected", {}, {}, {"do": "wait", "seconds": seconds})
+    simulated.consumer("--queue", "connected", app="tests.apps.recycling")
+    simulated.until(lambda: len(simulated.ns()) == 3)
+    executor = simulated.effects("end")[-1]["pid"]
+    simulated.until(lambda: not simulated.alive(executor))
+    assert [effect["pid"] for effect in simulated.effects("stopped")] == [executor]
 
 
 def test_in_process(stage: Stage, tmp_path: Path) -> None:

@@ -105,6 +105,11 @@ class ExecutorPool:
     def _missing(self) -> bool:
         return len(self._members) - len(self._retiring) < self._size.processes
 
+    def _can_run(self, queue: QueueState) -> bool:
+        """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
+        able = (executor for executor in self._members if executor.able)
+        return any(executor not in self._retiring or executor.allowance(queue.declaration) > 0 for executor in able)
+
     # Starting and stopping
 
     def start(self, first: ExecutorProcess | None = None) -> None:
@@ -215,8 +220,7 @@ class ExecutorPool:
         number = len(outcome.places)
         self._settlement.settle(executor.take(outcome.places), outcome)
         executor.done[outcome.queue] += number
-        if isinstance(outcome, Done):
-            executor.memory = outcome.memory
+        executor.memory = outcome.memory
         queue = self._deliveries.queues[outcome.queue]
         queue.measured(outcome.seconds, number)
         self._dispatcher.ran(queue, outcome.seconds)
@@ -243,7 +247,7 @@ class ExecutorPool:
         self._end_replaced()
         if not self.first_start.done():
             self.first_start.set_result({})
-        if self._serving and not was_able:
+        if self._serving and not (was_able and all(queue.executors for queue in self.served)):
             self._subscribe()
 
     def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
@@ -497,9 +501,10 @@ class ExecutorPool:
                 self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
             self._failures += 1
             self._start_failed = True
-            if not self._able and not executor.alone:  # an ordinary executor may still be starting
+            if not executor.alone:  # an ordinary executor may still be starting
                 for queue in self.served:
-                    self._deliveries.unsubscribe(queue)
+                    if not self._can_run(queue):
+                        self._deliveries.unsubscribe(queue)
         elif not executor.stopping or (not executor.killed and (executor.status or executor.running())):
             self._log.executor_died(self.names, how, executor.alone)
             # If it died idle, no event caused that, and the next executor may die too. So back off.

@@ -91,7 +91,7 @@ class ExecutorProcess:
         for end in (self._sock, self._inherited):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
         self.listen(lambda *_: None, lambda *_: None)
-        self._grace = max(0.1, grace)  # with less, ``end`` would poll in a busy loop
+        self._grace = max(0.1, grace)  # with less, no worker would have time to stop
         self._sock.setblocking(False)
         self._loop = loop
         self._frames = Frames(Up)
@@ -208,6 +208,7 @@ class ExecutorProcess:
         for event in taken:
             self.load[event.delivery.queue] -= 1
         self.slots = {queue: min(slots, self.load[queue]) for queue, slots in self.slots.items() if self.load[queue]}
+        self._limit_exit()
         return taken
 
     def take_finished(self) -> list[InFlightEvent]:
@@ -386,16 +387,12 @@ class ExecutorProcess:
             return
         self.stopping = True
         self.send(Stop())
+        self._limit_exit()
 
-        def look() -> None:
-            if self.status is not None:
-                return
-            if self.events:
-                self._loop.call_later(self._grace, look)
-            else:
-                self.kill()
-
-        self._loop.call_later(self._grace, look)
+    def _limit_exit(self) -> None:
+        """Starts the grace period of a stopping executor once it has no events, so that its workers get all of it."""
+        if self.stopping and not self.events:
+            self._loop.call_later(self._grace, self.kill)
 
     def kill(self) -> None:
         """Kills the executor, and its whole process group if it leads one."""

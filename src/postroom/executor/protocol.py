@@ -36,7 +36,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 10
+PROTOCOL = 11
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -197,11 +197,12 @@ class Done(Struct, tag=7, array_like=True):
 
 class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
     """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
-    the error because the worker was not on the main thread."""
+    the error because the worker was not on the main thread. ``memory`` is as in ``Done``."""
 
     queue: str
     places: list[int]
     needs_main_thread: bool = False
+    memory: int = 0
 
 
 class Stop(Struct, tag=9, array_like=True):

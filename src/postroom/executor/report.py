@@ -74,6 +74,7 @@ class Report:
             if self.errors is not None:
                 self.errors[place] = error
             failed = self.runner.failed(item, error, seconds)
+            failed.memory = self._memory()
             with self._lock:
                 self._flush()
                 self._send(failed)
@@ -146,7 +147,10 @@ class Report:
             self._places, self._seconds = [], 0.0
 
     def _outcome(self, places: list[int], seconds: float, reply: bytes | None = None) -> Done:
-        return Done(self.runner.name, places, seconds, peak() if self.measures_memory else 0, reply)
+        return Done(self.runner.name, places, seconds, self._memory(), reply)
+
+    def _memory(self) -> int:
+        return peak() if self.measures_memory else 0
 
 
 def peak() -> int:
