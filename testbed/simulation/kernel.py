@@ -168,7 +168,7 @@ class Process:
         return f"{self.name} {self.pid}"
 
     def signal(self, number: int) -> None:
-        handler = self.handlers.get(number, signal.SIG_IGN if number in IGNORED_BY_DEFAULT else signal.SIG_DFL)
+        handler = self.handlers.get(number, signal.SIG_DFL)
         if self.status is not None:
             return
         if number == signal.SIGSTOP:
@@ -180,7 +180,7 @@ class Process:
         elif callable(handler):
             self.signals.append(lambda: handler(number, None))
             self.main.wake()
-        elif handler is signal.SIG_DFL:
+        elif handler is signal.SIG_DFL and number not in IGNORED_BY_DEFAULT:
             self.exit(-number)
 
     def exit(self, status: int) -> None:
