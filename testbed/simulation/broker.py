@@ -9,7 +9,7 @@ import math
 import os
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
@@ -142,6 +142,7 @@ class SimulatedSession(MemorySession):
         self._process = current().process
         self._lease_ends = math.inf
         self._losses = 0
+        self._notes: dict[object, Headers] = {}
         self._reconnecting: asyncio.Task[None] | None = None
         self._process.on_exit.append(self._end_with_process)
 
@@ -218,6 +219,9 @@ class SimulatedSession(MemorySession):
         self._loop.call_later(ACK_DELAY + self.link.latency, self._if_connected, super().ack, deliveries)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
+        for each in deliveries:  # commands arrive in order, so a note that is still on its way comes first
+            if self.is_connected and each.tag in self._notes:
+                super().note(each, self._notes.pop(each.tag)).close()
         self._if_connected(super().give_back, deliveries)
 
     def _if_connected(self, act: Callable[[Sequence[Delivery]], None], deliveries: Sequence[Delivery]) -> None:
@@ -230,8 +234,15 @@ class SimulatedSession(MemorySession):
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         return await self._call("bury", partial(super().bury, delivery, headers))
 
-    async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        return await self._call("note", partial(super().note, delivery, headers))
+    def note(self, delivery: Delivery, headers: Headers) -> Coroutine[Any, Any, bool]:
+        self._notes[delivery.tag] = headers
+        return self._send_note(delivery, headers)
+
+    async def _send_note(self, delivery: Delivery, headers: Headers) -> bool:
+        try:
+            return await self._call("note", partial(super().note, delivery, headers))
+        finally:
+            self._notes.pop(delivery.tag, None)
 
     async def _call(self, name: str, act: Callable[[], Any]) -> bool:
         """Returns False if the connection is lost before the answer arrives, whether or not the broker has acted."""

@@ -765,8 +765,12 @@ class TestOtherPromises:
         assert Story(once=once).publish("a").cancel("a", 1, None).run("a", 2).broken() == []
         assert Story(once=once).publish("a").cancel("a", 1, False).broken() == ["lost"]
 
-    def test_a_cancel_holds_through_a_kill(self):
-        assert Story().publish("a").cancel("a", 1, True).fault(Harm.KILL, 1.5).run("a", 2).broken() == ["cancel"]
+    @pytest.mark.parametrize(
+        ("broker", "kill", "broken"),
+        [("postgresql", 1.5, ["cancel"]), ("rabbitmq", 1.5, []), ("rabbitmq", 20, ["cancel"])],
+    )
+    def test_a_cancel_holds_through_a_kill_unless_only_the_consumer_knew_of_it(self, broker, kill, broken):
+        assert Story(broker).publish("a").cancel("a", 1, True).fault(Harm.KILL, kill).run("a", 21).broken() == broken
 
     @pytest.mark.parametrize(
         ("status", "broken"),
@@ -796,6 +800,19 @@ class TestOtherPromises:
         story = Story(keep_results=True, unique=unique).publish("a").run("a", 1).fault(Harm.KILL, 1.6, nodes=[node])
         story.state.results = {"a": ("unknown", None), "b": ("done", result_of("b"))}
         assert story.publish("b", 2).run("b", 10).broken() == broken
+
+    @pytest.mark.parametrize(("attempts", "broken"), [(1, []), (3, ["result"])])
+    def test_once_loses_its_result_also_if_the_burial_is_lost(self, attempts, broken):
+        story = Story(keep_results=True, once=True, max_attempts=attempts).publish("a").run("a", 1, outcome="killed")
+        story.fault(Harm.KILL, 1.6, nodes=[ONE]).run("a", 2, outcome="skipped", node=TWO)
+        story.state.effects["a"], story.state.results["a"] = 1, ("unknown", None)
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("lost_until", "broken"), [(10, []), (2, ["left"])])
+    def test_only_a_lost_consumer_leaves_a_cancelled_flow_running(self, lost_until, broken):
+        story = FlowStory(STEP, queue=SYNC).fault(Harm.DISCONNECT, 1, lost_until).cancel("f", 10, True)
+        story.state.left[f"running in {SYNC}"] = 1
+        assert story.broken() == broken
 
     def test_nothing_is_left(self):
         story = Story()

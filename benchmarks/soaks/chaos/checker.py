@@ -376,7 +376,8 @@ def cancel(round: Round) -> Findings:
                 yield "it was cancelled, but has its effect", [event]
             continue
         ran = any(run.at > event.cancelled.at or run.outcome == "done" for run in event.runs)
-        if ran and not reasons.for_a_second_copy(round, event, event.cancelled.at):
+        excuses = reasons.for_a_second_copy(round, event, event.cancelled.at)
+        if ran and not excuses and not reasons.for_a_void_cancellation(round, event):
             yield "it was cancelled, but ran", [event]
 
 
@@ -385,8 +386,9 @@ def result(round: Round) -> Findings:
     for event in round.events:
         if event.workload.keep_results and reasons.exists(round, event) and not event.may_be_cancelled:
             right = [("done", result_of(event.id))] * bool(event.effects) + [("dead", None)] * bool(event.letters)
-            is_skipped = event.requeues and event.effects and event.runs[-1].outcome == "skipped"
-            if event.workload.once and is_skipped and reasons.for_a_crash(round, event):
+            is_skipped = event.effects and event.runs[-1].outcome == "skipped"
+            may_be_back = event.requeues or reasons.for_a_lost_burial(round, event)
+            if event.workload.once and is_skipped and may_be_back and reasons.for_a_crash(round, event):
                 right += [("unknown", None)] * bool(right)  # it was buried after its commit, which cost its result
             is_replaced = event.workload.unique and any(
                 other is not event and other.workload is event.workload and other.publish.key == event.publish.key
@@ -395,6 +397,7 @@ def result(round: Round) -> Findings:
             )
             if is_replaced and reasons.for_a_duplicate(round, event):
                 right += [("unknown", None)] * bool(right)  # it lost its outcome, and then another has replaced it
+                right += [("dead", None)] * bool(right and event.requeues)  # the last outcome that it has stored
             status = round.state.results.get(event.id)
             if right and status not in right:
                 yield f"its status is {status}, not {right[0]}", [event]
@@ -402,8 +405,11 @@ def result(round: Round) -> Findings:
 
 def left(round: Round) -> Findings:
     """In the end nothing is left in the queues, the outbox and the broker's tables."""
-    if round.state.left:
-        yield ", ".join(f"{what}: {count}" for what, count in round.state.left.items()), []
+    orphans = Counter(
+        f"running in {flow.publish.queue}" for flow in round.flows if reasons.for_an_orphaned_flow(round, flow)
+    )
+    if counts := Counter(round.state.left) - orphans:
+        yield ", ".join(f"{what}: {count}" for what, count in counts.items()), []
 
 
 def process(round: Round) -> Findings:

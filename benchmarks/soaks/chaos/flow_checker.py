@@ -155,7 +155,7 @@ def flow_cancel(round: Round) -> Findings:
             continue
         if not reasons.exists(round, flow) or reasons.is_rewound(round, flow.cancel.at, flow.cancelled.at):
             continue
-        if reasons.for_a_second_start(round, flow):
+        if reasons.for_a_second_start(round, flow) or reasons.for_a_void_cancellation(round, flow):
             continue
         last = flow.steps.get(Step(flow.id, (len(flow.operations) - 1,)), [])
         if flow.status == "done" and last and last[-1].at < flow.cancelled.at:

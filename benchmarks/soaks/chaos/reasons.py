@@ -45,6 +45,20 @@ def for_a_crash(round: Round, event: Event) -> list[Fault]:
     return [fault for fault in round.faults if _may_count_as_crash(round, fault, event)]
 
 
+def for_a_lost_burial(round: Round, event: Event) -> list[Fault]:
+    """The faults that may have come between the decision to bury the event for a crash and its dead letter."""
+    killed = [run for run in event.runs if run.outcome == "killed"]
+    limit = event.workload.max_attempts
+    if len(killed) < event.workload.max_crashes and all(run.attempt < limit for run in killed):
+        return []
+    harms = (Harm.KILL, *LOSES_CLAIMS)
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in harms and any(_voids(round, fault, event, run) for run in killed)
+    ]
+
+
 def for_an_overlap(round: Round, event: Event, run: Run, moment: float) -> list[Fault]:
     """The faults that let other consumers ignore this run at ``moment``, in a queue with order or limits."""
     return [
@@ -114,6 +128,34 @@ def for_a_second_start(round: Round, flow: Flow) -> list[Fault]:
     assert flow.cancel is not None
     has_begun = any(run.at < flow.cancel.at for run in flow.runs)
     return [] if has_begun else [fault for fault in round.faults if _repeats_its_publish(round, fault, flow)]
+
+
+def for_a_void_cancellation(round: Round, event: Event) -> list[Fault]:
+    """The faults that may have ended a consumer on RabbitMQ between its answer and its acknowledgement."""
+    assert event.cancel is not None
+    assert event.cancelled is not None
+    return [
+        fault
+        for fault in (round.faults if round.plan.broker == "rabbitmq" else [])
+        if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and event.cancel.at < fault.until
+        if any(
+            fault.at < _settled(round, node, event.cancelled.at)
+            for node in round.plan.consumers
+            if node in fault.nodes
+        )
+    ]
+
+
+def for_an_orphaned_flow(round: Round, flow: Flow) -> list[Fault]:
+    """The faults by which a consumer may have begun the flow after its event was taken from it and cancelled."""
+    if flow.cancelled is None or not flow.cancelled.answer or any(run.at < flow.cancelled.at for run in flow.runs):
+        return []
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in LOSES_CLAIMS and flow.publish.at < fault.until and fault.at < flow.cancelled.at
+        if flow.cancelled.at < fault.until + round.plan.margin
+    ]
 
 
 def for_a_repeated_tick(round: Round, tick: Ticked) -> list[Fault]:
@@ -216,7 +258,8 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     """Whether the fault may have kept the outcome of this run from the broker."""
     if run.node not in fault.nodes or (fault.harm is Harm.KILL_EXECUTOR and run.pid != fault.pid):
         return False
-    if fault.at > _settled(round, run.node, run.until):
+    has_ended_it = fault.harm is Harm.KILL_EXECUTOR and run.outcome == "killed"  # however long it was silent
+    if fault.at > _settled(round, run.node, run.until) and not has_ended_it:
         return False
     match fault.harm:
         case Harm.KILL:

@@ -257,6 +257,16 @@ class Broker(ABC):
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(Cancel(queue, event_id, how), bool)
 
+    def _cancel_held(self, queue: str, event_id: str, running: bool, delete: Callable[[], object]) -> bool | None:
+        """Like ``cancel_in_hand``, for a broker that can ``delete`` an event that a consumer holds. The consumer
+        answers before its acknowledgement is stored, so the event would otherwise run if the consumer were lost."""
+        answer = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
+        if answer:
+            delete()
+        elif answer is False and running:  # a running event stays in the broker, where it holds its key and its limit
+            return self.cancel_in_hand(queue, event_id, Cancelling.ANY)
+        return answer
+
     def _first_answer(self, question: Question, kind: type[A]) -> A | None:
         answers: list[A] = []
 

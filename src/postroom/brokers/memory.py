@@ -6,7 +6,7 @@ import threading
 import time
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from itertools import count
@@ -25,7 +25,7 @@ from .base import Broker, EventState, Figures, Found, MoveCallback, SweepAction
 from .finding import Finding, risk
 from .pending import Pending
 from .polling import PollingReader
-from .questions import Answer, AnswerCallback, Cancelling, Question
+from .questions import Answer, AnswerCallback, Question
 from .session import Delivery, Listener, Session
 from .stream import Entry, StreamReader, is_stream
 from .tables.results import InMemory
@@ -221,8 +221,14 @@ class MemoryBroker(Broker):
                 events[:] = [event for event in events if event.message.id != event_id]
             if len(state.ready) + len(state.delayed) < waiting:
                 return True
-        how = Cancelling.ANY if running else Cancelling.UNSTARTED
-        return self.cancel_in_hand(queue, event_id, how) or False
+        return self._cancel_held(queue, event_id, running, lambda: self._delete_held(queue, event_id)) or False
+
+    def _delete_held(self, queue: str, event_id: str) -> None:
+        with self.lock:
+            for held in (session.held[queue] for session in self.sessions):
+                for tag in [tag for tag, event in held.items() if event.message.id == event_id]:
+                    del held[tag]
+            self.wake()
 
     def delayed(self, age: float = 0.0) -> int:
         with self.lock:
@@ -424,12 +430,12 @@ class MemorySession(Session):
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
         self._broker.pending.answer(delivery.message.id, reply)
 
-    async def note(self, delivery: Delivery, headers: Headers) -> bool:
+    def note(self, delivery: Delivery, headers: Headers) -> Coroutine[Any, Any, bool]:
         with self._broker.lock:
             event = self.held[delivery.queue].get(delivery.tag)
             if event is not None:
                 event.message = copied(event.message, headers)
-        return event is not None
+        return asyncio.sleep(0, event is not None)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         with self._broker.lock:

@@ -134,7 +134,8 @@ class Session(ABC):
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
         """Changes an event's headers in place, so that a redelivery has them. Returns False if the broker cannot do
         that, or if the connection was lost. Every broker must at least store the header ``SUSPECT`` of an event
-        without a key; otherwise an event that kills its consumer is never buried."""
+        without a key; otherwise an event that kills its consumer is never buried. A note about an event with a key
+        takes effect before a later ``give_back``, even if it has not been awaited yet."""
         return False
 
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:

@@ -360,16 +360,31 @@ def test_consumers_with_the_same_name_are_counted_apart(site: Site, broker: Brok
 
 def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, sent := messages(4), 0, PATIENCE)
-    for each in [site.consumer() for _ in range(2)]:
-        first, second = ids(each.take(queue, 2))
+    holders = [site.consumer() for _ in range(2)]
+    for each, (first, second) in [(each, ids(each.take(queue, 2))) for each in holders]:
         each.answers = {(queue, first): True, (queue, second): False}
-        assert broker.cancel(queue, first, running=True) is True
-        assert broker.cancel(queue, second, running=False) is False
         assert broker.cancel_in_hand(queue, first, Cancelling.BURY) is True
-        asked = [(first, Cancelling.ANY), (second, Cancelling.UNSTARTED), (first, Cancelling.BURY)]
+        assert broker.cancel(queue, second, running=False) is False
+        asked = [(first, Cancelling.BURY), (second, Cancelling.UNSTARTED)]
         assert [(event, how) for _, event, how in each.cancelled if event in (first, second)] == asked
+        assert broker.cancel(queue, second, running=True) is False
+        assert each.cancelled[-1][1:] == (second, Cancelling.ANY)
+        assert broker.cancel(queue, first, running=True) is True
     assert broker.cancel_in_hand(queue, "unknown", Cancelling.ANY) is None
     assert broker.cancel(new_queue(), sent[0].id, running=True) is False
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_a_cancellation_outlasts_the_consumer_that_has_confirmed_it(site, broker, queue, running):
+    if not broker.sees_inside:
+        pytest.skip("only the consumer can delete an event that it holds")
+    broker.publish(queue, sent := messages(2), 0, PATIENCE)
+    lost = site.consumer()
+    first, _ = ids(lost.take(queue, 2))
+    lost.answers = {(queue, first): True}
+    assert broker.cancel(queue, first, running=running) is True
+    lost.close()  # without an acknowledgement
+    assert ids(site.consumer().take(queue, 1)) == ids(sent[1:])
 
 
 def test_a_cancelled_event_that_waits_is_never_delivered(site: Site, broker: Broker, queue: str) -> None:

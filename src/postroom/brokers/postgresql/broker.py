@@ -167,6 +167,12 @@ class PostgreSQLBroker(TableBroker):
                 return True
         return None if found else False
 
+    def _delete_even_if_held(self, queue: str, event_id: str) -> None:
+        with self._use() as connection:
+            for *_, lane, seq, _, _ in connection.execute(FIND, (queue, event_id)):
+                if lane is not None:
+                    connection.change("DELETE FROM postroom.events WHERE lane = $1 AND seq = $2", lane, seq)
+
     def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
         deleted = 0
         for number, event in events:

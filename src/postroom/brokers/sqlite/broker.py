@@ -29,6 +29,7 @@ from .schema import BLOCKED, DELAYED, READY, declare, queue_id
 from .statements import (
     DEAD_SESSIONS,
     DELETE_DELAYED,
+    DELETE_NOT_DELAYED,
     DELETE_UNHELD,
     DELETE_WAITING,
     HOLDERS,
@@ -177,6 +178,10 @@ class SQLiteBroker(TableBroker):
                 if connection.execute(statement, (queue, event_id)).rowcount:
                     return True
         return None if self._rows(HOLDERS, queue, event_id) else False
+
+    def _delete_even_if_held(self, queue: str, event_id: str) -> None:
+        with self._writing() as connection:
+            connection.execute(DELETE_NOT_DELAYED, (queue, event_id))
 
     def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
         return self._change(DELETE_UNHELD, events)

@@ -121,6 +121,7 @@ WHERE state IN ({READY}, {BLOCKED}) AND queue = {_QUEUE} AND seq > ?2 AND seq <=
 # Most cancelled events are delayed, and an index finds those without a scan.
 DELETE_DELAYED: Final = f"DELETE FROM events WHERE state = {DELAYED} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
 DELETE_WAITING: Final = f"DELETE FROM events WHERE state != {IN_HAND} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
+DELETE_NOT_DELAYED: Final = f"DELETE FROM events WHERE state != {DELAYED} AND queue = {_QUEUE} AND id = ?2"  # noqa: S608
 DELETE_UNHELD: Final = f"DELETE FROM events WHERE seq = ? AND id = ? AND state != {IN_HAND}"  # noqa: S608
 HOLDERS: Final = f"""
 SELECT socket FROM events JOIN holds ON holds.id = events.holder

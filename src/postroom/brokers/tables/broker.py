@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct
 
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, Found, MoveCallback, SweepAction
-from postroom.brokers.questions import ANSWER_TIMEOUT, Cancelling
+from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 from postroom.wire.headers import revived
 from postroom.wire.message import Headers, Message
@@ -97,6 +97,10 @@ class TableBroker(Broker):
     @abstractmethod
     def _delete_waiting(self, queue: str, event_id: str) -> bool | None:
         """Deletes an event unless a consumer holds it. Returns whether it existed, or None if a consumer holds it."""
+
+    @abstractmethod
+    def _delete_even_if_held(self, queue: str, event_id: str) -> None:
+        """Deletes an event that is ready or that a consumer holds."""
 
     @abstractmethod
     def _delete_unheld(self, queue: str, events: Sequence[Stored], delayed: bool) -> int:
@@ -197,10 +201,9 @@ class TableBroker(Broker):
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Deletes the event if it is waiting, and otherwise asks the consumer that holds it."""
-        how = Cancelling.ANY if running else Cancelling.UNSTARTED
         until = time.monotonic() + ANSWER_TIMEOUT
         while (deleted := self._delete_waiting(queue, event_id)) is None:
-            answer = self.cancel_in_hand(queue, event_id, how)
+            answer = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
             if answer is not None or time.monotonic() > until:
                 return bool(answer)
         return deleted
