@@ -16,14 +16,15 @@ _descriptors = itertools.count(FIRST_DESCRIPTOR)
 
 class End:
     """One end of a pair. ``inbox`` has the bytes that have arrived, each with the descriptors that came along.
-    It is closed when none of its ``holders`` is left."""
+    It is closed when none of its ``holders`` is left. While it is on its way in another end's inbox, that end holds
+    it."""
 
     peer: "End"
 
     def __init__(self) -> None:
         self.descriptor = next(_descriptors)
         self.inbox: deque[tuple[bytes, Sequence[int]]] = deque()
-        self.holders: list[Process] = []
+        self.holders: list[Process | End] = []
         self.waiters = Waiters()
         self.watcher: Callable[[], None] | None = None
         by_descriptor[self.descriptor] = self
@@ -41,9 +42,12 @@ class End:
         self.holders.append(process)
         process.on_exit.append(lambda: self.close_in(process))
 
-    def close_in(self, process: Process) -> None:
-        if process in self.holders:
-            self.holders.remove(process)
+    def close_in(self, holder: "Process | End") -> None:
+        if holder in self.holders:
+            self.holders.remove(holder)
+            for _, descriptors in () if self.holders else self.inbox:
+                for end in _ends_among(descriptors):
+                    end.close_in(self)
             self.peer.changed()
 
 
@@ -67,7 +71,8 @@ class Socket:
         peer = self.end.peer
         if not peer.holders:
             raise BrokenPipeError
-        inherit(peer.holders[-1], descriptors)
+        for end in _ends_among(descriptors):
+            end.holders.append(peer)
         peer.inbox.append((bytes(data), descriptors))
         peer.changed()
         return len(data)
@@ -86,6 +91,9 @@ class Socket:
         elif not end.is_readable:
             raise BlockingIOError
         data, descriptors = end.inbox.popleft() if end.inbox else (b"", ())
+        inherit(thread.process, descriptors)
+        for received in _ends_among(descriptors):
+            received.close_in(end)
         if len(data) > 1 and not descriptors and thread.kernel.chance.random() < 0.02:
             most = min(most, thread.kernel.chance.randrange(1, len(data)))
         if len(data) > most:
@@ -105,9 +113,12 @@ def socketpair() -> tuple[Socket, Socket]:
 
 def inherit(process: Process, descriptors: Iterable[int]) -> None:
     """Opens the sockets among these descriptors in the process. All processes share the real descriptors."""
-    for descriptor in descriptors:
-        if descriptor in by_descriptor:
-            by_descriptor[descriptor].open_in(process)
+    for end in _ends_among(descriptors):
+        end.open_in(process)
+
+
+def _ends_among(descriptors: Iterable[int]) -> list[End]:
+    return [by_descriptor[descriptor] for descriptor in descriptors if descriptor in by_descriptor]
 
 
 def send_fds(sock: Socket, buffers: Sequence[bytes], descriptors: Sequence[int]) -> int:
