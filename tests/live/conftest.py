@@ -50,6 +50,14 @@ class Server:
         finally:
             self._loop.close()
 
+    def while_paused(self, act: Callable[[], None]) -> None:
+        """Calls ``act`` on the server's loop, so that the server sees all of its effects at once."""
+
+        async def call() -> None:
+            act()
+
+        asyncio.run_coroutine_threadsafe(call(), self._loop).result(PATIENCE)
+
     def stop(self) -> None:
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._task.cancel)

@@ -85,7 +85,8 @@ def test_the_file_of_sqlite_is_deleted(start: Callable[..., Server], tmp_path: P
         for path in tmp_path.glob("postroom.db*"):
             path.unlink()
 
-    asyncio.run(spoilt(start(), delete))
+    server = start()  # if it reopened the file between two deletions, the file would be replaced twice
+    asyncio.run(spoilt(server, lambda: server.while_paused(delete)))
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from types import FrameType
 
 import pytest
 
+from postroom.brokers.sqlite import connection as connections
 from postroom.brokers.sqlite import liveness, wake
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import FORK_TIMEOUT
@@ -348,6 +349,28 @@ def test_a_log_that_is_deleted_during_a_publish_is_not_called_safe(
             broker.publish("q", messages(1), 0, 30)
     broker.publish("q", [event := message()], 0, 30)
     assert event.id in seen_elsewhere(path)
+
+
+@pytest.mark.parametrize("deleted", ["-wal", "-shm"])
+def test_a_log_that_is_deleted_while_a_connection_opens_is_noticed(
+    broker: SQLiteBroker, path: Path, monkeypatch: pytest.MonkeyPatch, deleted: str
+) -> None:
+    broker.figures("q")  # through another connection, which shares the lock on the index
+    index_lock, kept = connections.index_lock, []
+
+    def delete_and_lock(database: str) -> object:
+        monkeypatch.undo()
+        Path(f"{path}{deleted}").unlink()
+        return index_lock(database)
+
+    monkeypatch.setattr(connections, "index_lock", delete_and_lock)
+    try:
+        broker.publish("q", [event := message()], 0, 30)
+    except BrokerError as error:
+        kept.append(error)  # as an error tracker does
+        broker.publish("q", [event := message()], 0, 30)
+    assert event.id in seen_elsewhere(path)
+    assert broker.figures("q").ready == len(seen_elsewhere(path))
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can act as another user")

@@ -238,7 +238,7 @@ class Handle:
         state = folder.st_ino, folder.st_ctime_ns
         if state == self._unchanged:  # nothing in it was made, deleted or renamed
             return False
-        if self._files != _identities(self.path):
+        if not self._files or self._files != _identities(self.path):  # one may have gone while it was being opened
             return True
         # Some file systems have the time in whole seconds: there, the next change might look like this one.
         settled = time.time() - folder.st_ctime > CTIME_RESOLUTION and folder.st_ctime_ns % 1_000_000_000
@@ -372,10 +372,11 @@ def index_lock(path: str) -> IndexLock | None:
     if not locks_supported():
         return None
     lock = _indexes.get(path)
-    if lock is not None and not lock.present():  # all other connections to it are closed by now
+    if lock is not None and not lock.present():  # it has gone just now, or an inherited connection has it open
+        del lock  # otherwise a traceback that is kept would keep it alive, and this error would never end
         raise BrokerError(
-            f"{path}-shm was deleted, but SQLite still uses it in this process, because its parent was writing when "
-            "it forked: restart this process"
+            f"{path}-shm was deleted, but SQLite still uses it in this process. If this error persists, the parent "
+            "was writing when it forked: restart this process"
         )
     if lock is None:
         lock = _indexes[path] = IndexLock(f"{path}-shm")
