@@ -97,6 +97,21 @@ def test_a_worker_and_the_doctor_name_the_difference(stage: Stage, rabbit_node: 
         connection.channel().queue_delete("tasks")  # other tests' workers have one too
 
 
+def test_the_last_places_of_a_virtual_host_are_used_and_then_its_limit_is_named(
+    rabbit_node: RabbitNode, queue: str
+) -> None:
+    broker = RabbitMQBroker(rabbit_node.add_vhost(queue), None)
+    broker.publish("first", [message()], 0, 30)
+    limit = int(rabbit_node.evaluate(f'rabbit_amqqueue:count(<<"{queue}">>)')) + 2  # a queue and its dead letters
+    rabbit_node.evaluate(f'ok = rabbit_vhost_limit:set(<<"{queue}">>, [{{<<"max-queues">>, {limit}}}], <<"tests">>)')
+    broker.publish("last", [message()], 0, 30)
+    broker.set_paused("last", True)
+    with pytest.raises(NotPublished, match=rf"'surplus' cannot be created.* limit of {limit} queues \(max-queues\)"):
+        broker.publish("surplus", [message()], 0, 30)
+    broker.close()
+    rabbit_node.delete_vhost(queue)
+
+
 def test_replicas_and_leaders_are_stated(broker: RabbitMQBroker, rabbit_node: RabbitNode, queue: str) -> None:
     broker.publish(queue, [message()], 1, 30)
     broker.declare(queue)

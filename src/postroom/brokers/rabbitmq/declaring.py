@@ -1,5 +1,6 @@
 """Declares exchanges and queues, and explains the error if RabbitMQ refuses a declaration."""
 
+import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from postroom.wire.message import new_id
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
 
 PRECONDITION_FAILED: Final = 406
+WRITE_DELAY: Final = 2.0  # seconds within which RabbitMQ writes a declaration to disk by itself
 
 # The arguments of all our queues. The replica count is explicit, so that no node's default decides: three, or fewer
 # in a smaller cluster. Leaders go to the nodes that have the fewest.
@@ -26,6 +28,7 @@ QUORUM: Final[dict[str, Any]] = {
 HOW_TO_REPLACE: Final = "move its events away with RabbitMQ's shovel, then delete it: Postroom makes it again"
 
 _DIFFERENCE = re.compile(r"inequivalent arg '([^']+)' for .*: received (.+) but current is (.+) \(406\)$")
+_QUEUE_LIMIT = re.compile(r"queue limit in vhost '(.*)' \((\d+)\) is reached")
 _TYPED = re.compile(r"the value ('.*') of type '.*'")
 
 
@@ -39,12 +42,15 @@ class Declaration(Struct, frozen=True):
     bindings: Sequence[tuple[str, str]] = ()
 
     async def declare(self, channel: Channel) -> None:
-        """Creates the exchange or queue, or verifies it. Raises ChannelClosed or DeclarationConflict."""
+        """Creates the exchange or queue, or verifies it. Raises DeclarationConflict, QueueLimitReached or
+        ChannelClosed."""
         try:
             await channel.call(f"{self.kind}_declare", **{self.kind: self.name}, durable=True, **self.options)
         except ChannelClosed as error:
-            if error.code == PRECONDITION_FAILED:
+            if error.code == PRECONDITION_FAILED and "inequivalent arg" in str(error):
                 raise DeclarationConflict(self, error) from error
+            if limit := _QUEUE_LIMIT.search(str(error)):
+                raise QueueLimitReached(self.name, limit[1], int(limit[2])) from error
             raise
 
     async def bind(self, channel: Channel) -> None:
@@ -112,11 +118,16 @@ async def flush(channel: Channel) -> None:
 
     RabbitMQ confirms them at once, but for up to two seconds Mnesia keeps the outcome of the last transaction only in
     memory, and Ra the name of the last queue. If the node is killed then, it undoes the transaction, and the queue is
-    empty and has no leader. Creating another queue writes both to disk, so this creates one and deletes it.
+    empty and has no leader. Creating another queue writes both to disk, so this creates one and deletes it. If
+    the virtual host has no room for it, RabbitMQ closes the channel, and this waits for those two seconds instead.
     """
     name = f"postroom.flush.{new_id()}"
-    await channel.call("queue_declare", queue=name, durable=True, arguments=QUORUM)
-    await channel.call("queue_delete", queue=name)
+    try:
+        await queue(name, QUORUM).declare(channel)
+    except QueueLimitReached:
+        await asyncio.sleep(WRITE_DELAY)
+    else:
+        await channel.call("queue_delete", queue=name)
 
 
 async def probably_exists(declaration: Declaration, connection: Connection) -> bool:
@@ -125,6 +136,19 @@ async def probably_exists(declaration: Declaration, connection: Connection) -> b
         return await declaration.exists(connection)
     except NotPermitted:
         return True
+
+
+class QueueLimitReached(BrokerError):
+    """The queue ``name`` cannot be created, because the virtual host already has ``limit`` queues."""
+
+    def __init__(self, name: str, vhost: str, limit: int) -> None:
+        self.name = name
+        self.limit = limit
+        super().__init__(
+            f"the queue {name!r} cannot be created, because the virtual host {vhost!r} has reached its limit of"
+            f" {limit} queues (max-queues); delete queues that are not needed, or have the limit raised with"
+            " rabbitmqctl set_vhost_limits"
+        )
 
 
 class DeclarationConflict(BrokerError):
