@@ -85,6 +85,31 @@ def test_a_worker_knows_its_queue_unless_it_has_a_name_of_its_own(postroom: Room
         queue_json_publish("first", 1, 30)  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize("base", [Single, Batch])
+def test_the_arguments_of_zulips_base_class_are_accepted(base: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("POSTROOM_WORKER_NUM", "2")
+
+    class Stateful(base):
+        def __init__(self, threaded: bool = False, disable_timeout: bool = False, worker_num: int | None = None):
+            super().__init__(threaded, disable_timeout, worker_num)
+
+    assign_queue("links")(Stateful)
+    assert (Stateful().worker_num, Stateful(worker_num=0).worker_num) == (2, 0)
+    assert base(threaded=False, disable_timeout=True, worker_num=3).worker_num == 3
+    with pytest.raises(TypeError, match="colour"):
+        base(colour="red")
+
+
+def test_a_later_base_class_of_a_worker_gets_its_arguments() -> None:
+    class Client:
+        def __init__(self, host: str = "default", port: int = 0) -> None:
+            self.address = (host, port)
+
+    class Mixed(Single, Client): ...
+
+    assert (Mixed().address, Mixed("mail", port=25).address) == (("default", 0), ("mail", 25))
+
+
 def test_a_disabled_worker_declares_only_its_queue(postroom: Room) -> None:
     assign_queue("off", enabled=False, is_test_queue=False)(type("Off", (Single,), {}))
     queue_json_publish("off", 1)

@@ -2,9 +2,14 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 P = TypeVar("P")
+
+
+def _worker_num(threaded: bool = False, disable_timeout: bool = False, worker_num: int | None = None) -> int | None:
+    """Returns the only one of Zulip's arguments that has an effect in Postroom."""
+    return worker_num
 
 
 class _Worker(ABC, Generic[P]):
@@ -14,6 +19,14 @@ class _Worker(ABC, Generic[P]):
 
     if TYPE_CHECKING:
         queue_name: str  # ``assign_queue`` sets it
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Accepts the arguments of Zulip's base class: ``threaded``, ``disable_timeout`` and ``worker_num``. If a
+        later base class of the worker has an ``__init__``, that gets the arguments instead."""
+        if super(_Worker, type(self)).__init__ is not object.__init__:
+            super().__init__(*args, **kwargs)
+        elif (number := _worker_num(*args, **kwargs)) is not None:  # None would hide the value of --worker_num
+            vars(self)["worker_num"] = number
 
     def start(self) -> Awaitable[None] | None:
         """Opens resources that all events use, such as a connection. Runs once, before the first event."""

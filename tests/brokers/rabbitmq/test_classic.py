@@ -1,4 +1,4 @@
-"""Classic queues that another program has declared, and goes on declaring."""
+"""Classic and quorum queues that another program has declared, and goes on declaring."""
 
 import json
 import time
@@ -15,6 +15,9 @@ from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
 
 pytestmark = pytest.mark.rabbitmq
+
+QUORUM = {"x-queue-type": "quorum"}
+either_form = pytest.mark.parametrize("arguments", [None, QUORUM], ids=["classic", "quorum"])
 
 MAX_RUNS = 8
 """An event that kills its consumer runs four times, and again for each acknowledgement that a kill has cut off."""
@@ -39,13 +42,27 @@ def publish_the_old_way(stage: Stage, *payloads: Any, arguments: dict[str, str] 
             channel.basic_publish("", "plain", json.dumps(payload), pika.BasicProperties(delivery_mode=2))
 
 
+def delete(stage: Stage) -> None:
+    with pika.BlockingConnection(pika.URLParameters(stage.url)) as connection:
+        connection.channel().queue_delete("plain")
+
+
+def exists(stage: Stage) -> bool:
+    with pika.BlockingConnection(pika.URLParameters(stage.url)) as connection:
+        try:
+            connection.channel().queue_declare("plain", passive=True)
+        except pika.exceptions.ChannelClosedByBroker:
+            return False
+    return True
+
+
 def postroom(stage: Stage, *words: str) -> str:
     command = stage.fork("-m", "postroom", *words, "--app", "tests.apps.shapes")
     assert command.wait(PATIENCE) == 0 or words == ("doctor",), stage.log(command)
     return stage.log(command)
 
 
-@pytest.mark.parametrize("arguments", [None, {"x-queue-type": "classic"}])
+@pytest.mark.parametrize("arguments", [None, {"x-queue-type": "classic"}, QUORUM])
 def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: dict[str, str] | None) -> None:
     publish_the_old_way(
         stage, {"n": "old"}, {"do": "fail"}, {"do": "fail at first", "n": "retried"}, arguments=arguments
@@ -60,8 +77,35 @@ def test_both_programs_publish_and_all_outcomes_work(stage: Stage, arguments: di
     assert stage.broker.figures("plain").dead == 1
 
 
-def test_an_event_that_kills_its_consumer_is_buried_and_no_other(stage: Stage) -> None:
-    publish_the_old_way(stage, {"do": "kill all", "n": "bad"}, *({"n": n} for n in range(20)))
+@either_form
+def test_a_consumer_declares_a_deleted_queue_as_it_was(stage: Stage, arguments: dict[str, str] | None) -> None:
+    publish_the_old_way(stage, {"n": "before"}, arguments=arguments)
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.ns())
+    delete(stage)
+    stage.until(lambda: exists(stage))
+    publish_the_old_way(stage, {"n": "after"}, arguments=arguments)
+    stage.until(lambda: "after" in stage.ns())
+
+
+@either_form
+def test_a_publisher_declares_a_deleted_queue_as_it_was(stage: Stage, arguments: dict[str, str] | None) -> None:
+    publish_the_old_way(stage, arguments=arguments)
+    stage.publish("plain", {"n": "before"})
+    delete(stage)
+    assert not stage.dead("plain")  # this declares the queue too, on another connection
+    publish_the_old_way(stage, arguments=arguments)
+    delete(stage)
+    stage.publish("plain", {"n": "new"})
+    publish_the_old_way(stage, {"n": "old"}, arguments=arguments)
+    stage.until(lambda: stage.broker.figures("plain").ready == 2)
+
+
+@either_form
+def test_an_event_that_kills_its_consumer_is_buried_and_no_other(
+    stage: Stage, arguments: dict[str, str] | None
+) -> None:
+    publish_the_old_way(stage, {"do": "kill all", "n": "bad"}, *({"n": n} for n in range(20)), arguments=arguments)
     while not stage.dead("plain"):
         assert stage.ns("begin").count("bad") <= MAX_RUNS, stage.log()
         consumer = stage.consumer("--queue", "plain")
@@ -93,23 +137,29 @@ def test_its_events_move_to_another_broker(stage: Stage) -> None:
     new.end()
 
 
-def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(stage: Stage, rabbit_node: RabbitNode) -> None:
-    publish_the_old_way(stage, {"do": "bury"})
+@pytest.mark.parametrize(
+    ("arguments", "form", "flags"), [(None, "classic", ["--if-empty", "plain"]), (QUORUM, "quorum", ["plain"])]
+)
+def test_the_doctors_conversion_keeps_delayed_events_and_dead_letters(
+    stage: Stage, rabbit_node: RabbitNode, arguments: dict[str, str] | None, form: str, flags: list[str]
+) -> None:
+    publish_the_old_way(stage, {"do": "bury"}, arguments=arguments)
     consumer = stage.consumer("--queue", "plain")
     stage.until(lambda: stage.dead("plain"))
     stage.stop(consumer)
     stage.broker.publish("plain", [Message(new_id(), b'{"n": "delayed"}', {}, time.time())], 3000, PATIENCE)
     told = postroom(stage, "doctor")
-    assert "warning  queue plain: it is a classic queue" in told
-    assert "rabbitmqctl delete_queue -p VHOST --if-empty plain" in told
+    assert f"warning  queue plain: it is a {form} queue" in told
+    assert f"rabbitmqctl delete_queue -p VHOST {' '.join(flags)}" in told
     assert "other properties" not in told
-    rabbit_node.control("delete_queue", "-p", stage.url.rpartition("/")[2], "--if-empty", "plain")
+    rabbit_node.control("delete_queue", "-p", stage.url.rpartition("/")[2], *flags)
+    postroom(stage, "declare", "plain")  # the publisher of this test was not stopped, and must accept the change
     stage.consumer("--queue", "plain")
     stage.publish("plain", {"n": "new"})
     assert stage.broker.make_due("plain", lambda _: True) == 1
     stage.until(lambda: sorted(stage.ns()) == ["delayed", "new"])
     assert len(stage.dead("plain")) == 1
-    assert "classic" not in postroom(stage, "doctor")
+    assert "queue plain: it is a" not in postroom(stage, "doctor")
 
 
 def test_a_worker_that_may_not_declare_it_still_buries_a_killer(stage: Stage, rabbit_node: RabbitNode) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from postroom.brokers.base import Refused
 from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
@@ -55,9 +56,12 @@ def test_a_dead_letter_waits_in_rabbitmq_for_room(broker, consumer, rabbit_node)
     rabbit_node.clear_policy(topology.dead(queue))
 
 
-def test_a_classic_queue_keeps_an_event_whose_dead_letter_is_refused(broker, consumer, rabbit_node, monkeypatch):
+@pytest.mark.parametrize("form", ["classic", "quorum"])
+def test_an_adopted_queue_keeps_an_event_whose_dead_letter_is_refused(
+    broker, consumer, rabbit_node, monkeypatch, form
+):
     monkeypatch.setattr(republish, "GIVE_BACK_DELAY", 0.1)
-    declare(rabbit_node, queue := new_queue())
+    declare(rabbit_node, queue := new_queue(), {"x-queue-type": form})
     broker.publish(queue, sent := messages(1), 0, 30)
     rabbit_node.set_policy(topology.dead(queue), "overflow", "reject-publish", **{"max-length": 1})
     fill(lambda: broker.add_dead(queue, messages(1)))
@@ -66,6 +70,37 @@ def test_a_classic_queue_keeps_an_event_whose_dead_letter_is_refused(broker, con
     (again,) = consumer.next(queue, 1)
     assert (again.message.id, again.returns) == (sent[0].id, 1)
     rabbit_node.clear_policy(topology.dead(queue))
+
+
+def test_an_adopted_quorum_queue_keeps_an_event_that_is_returned_beyond_its_limit(broker, consumer, rabbit_node):
+    declare(rabbit_node, queue := new_queue(), {"x-queue-type": "quorum"})
+    rabbit_node.set_policy(queue, "delivery-limit", 20)  # the default of RabbitMQ 4
+    broker.publish(queue, sent := messages(1), 0, 30)
+    (delivery,) = consumer.take(queue, 1)
+    for _ in range(45):
+        consumer.give_back([delivery])
+        (delivery,) = consumer.next(queue, 1)
+        assert delivery.message.id == sent[0].id
+        assert delivery.returns > 0
+    rabbit_node.clear_policy(queue)
+
+
+def test_an_event_near_the_limit_of_which_no_copy_is_accepted_is_not_returned(
+    broker, consumer, rabbit_node, monkeypatch, caplog
+):
+    async def refuse(*_: object) -> None:
+        raise Refused("the queue is full")
+
+    declare(rabbit_node, queue := new_queue(), {"x-queue-type": "quorum"})
+    broker.publish(queue, messages(1), 0, 30)
+    monkeypatch.setattr(republish.Republisher, "replace", refuse)
+    monkeypatch.setattr(republish, "GIVE_BACK_DELAY", 0)
+    (delivery,) = consumer.take(queue, 1)
+    while not consumer.bury(delivery, {h.REASON: "it failed"}) and "stays with this consumer" not in caplog.text:
+        assert delivery.returns < 20
+        (delivery,) = consumer.next(queue, 1)
+    consumer.close()
+    eventually(lambda: broker.figures(queue).ready == 1, "it is in its queue")
 
 
 def test_a_copy_for_a_full_queue_is_delayed(broker, consumer, rabbit_node) -> None:

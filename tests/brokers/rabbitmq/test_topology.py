@@ -58,8 +58,11 @@ def postroom(node: RabbitNode, folder: Path, *words: str) -> "subprocess.Complet
 @pytest.mark.parametrize(
     ("suffix", "arguments", "difference"),
     [
-        ("", {"x-message-ttl": 5}, "its x-"),  # of several differences RabbitMQ names the one it looks at first
-        ("", {"x-queue-type": "quorum"}, "its x-"),
+        ("", {"x-message-ttl": 5}, "its x-message-ttl is '5', and must not be set"),
+        ("", {"x-max-priority": 5}, "its x-max-priority is '5', and must not be set"),
+        ("", {"x-queue-type": "quorum", "x-max-length": 5}, "its x-max-length is '5', and must not be set"),
+        ("", {"x-queue-type": "quorum", "x-delivery-limit": 5}, "its x-delivery-limit is '5', and must not be set"),
+        ("", {"x-dead-letter-exchange": "theirs"}, "its x-dead-letter-exchange is 'theirs', not ''"),
         (".dead", {"x-queue-type": "classic"}, "its x-queue-type is 'classic', not 'quorum'"),
         (".dead", {**QUORUM, "x-delivery-limit": 3}, "its x-delivery-limit is '3', not '1000000'"),
     ],
@@ -142,13 +145,13 @@ def test_relaxed_redeclaration_hides_nothing_from_us(tmp_path: Path) -> None:
         broker = RabbitMQBroker(node.url, None)
         broker.declare("ours")
         declare(node, "ours.dead", {"x-queue-type": "classic"})  # passes, so the setting is in force
-        for arguments in ({"x-queue-type": "quorum"}, {**QUORUM, "x-delivery-limit": 3}):
+        for arguments in (QUORUM, {**QUORUM, "x-delivery-limit": 3}):
             declare(node, "theirs", arguments)
             with pytest.raises(NotPublished, match="the queue 'theirs' exists in RabbitMQ with other"):
                 broker.publish("theirs", [message()], 0, 30)
             with pika.BlockingConnection(pika.URLParameters(node.url)) as connection:
                 connection.channel().queue_delete("theirs")
-        declare(node, "theirs", {"x-queue-type": "quorum"})
+        declare(node, "theirs", QUORUM)
         assert "with other properties" in postroom(node, tmp_path, "queues", "theirs").stdout
         broker.close()
 

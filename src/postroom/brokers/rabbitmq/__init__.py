@@ -4,7 +4,7 @@
 - Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
-- ``classic`` has what is different on a classic queue that another program has declared.
+- ``adopted`` has what is different on a queue that another program has declared.
 - ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
 - ``dead_letters`` and ``delayed_events`` inspect waiting events with ``browse``.
 - Only ``amqp`` knows the wire protocol. Its ``names`` adds the project's namespace to every name.

@@ -71,6 +71,8 @@ class RabbitMQBroker(Broker):
         self._requests = Requests(lambda: self._connect("requests"))
         self._declared: set[str] = set()
         """The names whose declarations have been verified."""
+        self._adopted: dict[str, str | None] = {}
+        """The forms of the queues that were adopted. They outlast connections: see ``topology.declare_queue``."""
         self._management: Management | None = None
         self._ask_management_after = 0.0  # by the monotonic clock
         self._management_failed = ""  # the last logged error; empty once the API answers again
@@ -203,9 +205,9 @@ class RabbitMQBroker(Broker):
 
         yield from diagnose.hosts(self._address)
         names = sorted({*declared, *self.queues()})
-        classic = diagnose.classic_queues(names, self._request)
-        yield from diagnose.declarations(self._management, classic)
-        yield from map(diagnose.weaker_promises, classic)
+        forms = diagnose.adopted_queues(names, self._request)
+        yield from diagnose.declarations(self._management, list(forms))
+        yield from map(diagnose.weaker_promises, forms, forms.values())
         yield from diagnose.leaders(names, self._request)
         return True
 
@@ -246,9 +248,12 @@ class RabbitMQBroker(Broker):
     async def _connect(self, role: str, check_node: NodeCheck | None = None) -> Connection:
         for password in address.passwords(self._url, self._secrets):
             try:
-                return await connect(self._address, password, f"{self._name} {role}", check_node)
+                connection = await connect(self._address, password, f"{self._name} {role}", check_node)
             except CannotConnect as error:
                 if not error.permanent:
                     raise
                 refusal = error
+            else:
+                connection.adopted = self._adopted
+                return connection
         raise refusal

@@ -162,7 +162,7 @@ class DeclarationConflict(BrokerError):
         self.difference: tuple[str, str] | None = None
         if difference is not None:
             name, wanted, current = difference[1], _bare(difference[2]), _bare(difference[3])
-            why = f"its {name} is {current}, not {wanted}"
+            why = f"its {name} is {current}, " + ("and must not be set" if wanted == "none" else f"not {wanted}")
             self.difference = name, current
         if declaration.kind == "exchange":
             remedy = "use another virtual host, or delete it while nothing publishes"

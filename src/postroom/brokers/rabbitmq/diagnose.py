@@ -12,7 +12,7 @@ from postroom.brokers.finding import Finding, Hazard, no_writes, ok, problem, ri
 from postroom.errors import BrokerError, SettingsError
 from postroom.url import is_loopback
 
-from . import address, control, delays, topology
+from . import address, adopted, control, delays, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
@@ -63,32 +63,46 @@ async def _version(connection: Connection) -> str:
     return connection.version
 
 
-def classic_queues(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]) -> list[str]:
-    """Returns those of the queues that exist as classic queues."""
-    found = []
+def adopted_queues(
+    queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]
+) -> dict[str, str]:
+    """Returns the forms of those queues that exist and are adopted."""
+    found = {}
 
     async def look(connection: Connection) -> None:
         for queue in queues:
             with suppress(DeclarationConflict):
-                if await connection.counts(queue) is not None and await topology.check_queue(connection, queue):
-                    found.append(queue)
+                exists = await connection.counts(queue) is not None
+                if exists and (form := await topology.check_queue(connection, queue)):
+                    found[queue] = form
 
     with suppress(BrokerError):  # the doctor's next questions will say why
         run(look)
     return found
 
 
-def weaker_promises(queue: str) -> Finding:
+def weaker_promises(queue: str, form: str) -> Finding:
+    if form == adopted.CLASSIC:
+        weaker = (
+            "it is a classic queue: its waiting events are on one node only and may be lost in a power cut, and"
+            " events that a consumer returns, as at a restart, move to the end of the queue"
+        )
+    else:
+        weaker = (
+            "it is a quorum queue without Postroom's arguments: RabbitMQ 4 deletes an event that is returned more"
+            f" than 20 times, so a consumer moves an event that was returned {adopted.MAX_RETURNS} times to the end"
+            " of the queue; other programs that read the queue do not"
+        )
+    if_empty = "--if-empty " if form == adopted.CLASSIC else ""  # quorum queues do not support it
     return warning(
         f"queue {queue}",
-        "it is a classic queue: its waiting events are on one node only and may be lost in a power cut, and events"
-        " that a consumer returns, as at a restart, move to the end of the queue",
+        weaker,
         "when only Postroom uses it and it is empty, stop its publishers and workers, run rabbitmqctl delete_queue"
-        f" -p VHOST --if-empty {queue}, and start them again: Postroom makes it a quorum queue",
+        f" -p VHOST {if_empty}{queue}, and start them again: Postroom makes it a quorum queue with its own arguments",
     )
 
 
-def declarations(api: "Management | None", classic: Sequence[str]) -> Iterator[Finding]:
+def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[Finding]:
     """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
@@ -108,7 +122,7 @@ def declarations(api: "Management | None", classic: Sequence[str]) -> Iterator[F
     yield ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
-            if declaration.name in declared and declaration.name not in classic:
+            if declaration.name in declared and declaration.name not in foreign:
                 wanted = api.names.declaration(declaration.options["arguments"])
                 yield from _differences(declaration, wanted, declared[declaration.name].get("arguments") or {})
         targets = [queue, *topology.shards(queue)]

@@ -20,7 +20,7 @@ from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
 from .sender import BLOCKED
 
-GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot be rejected returns to its classic queue
+GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot be rejected returns to its adopted queue
 MAX_NACKS: Final = 3  # nacks in a row after which a queue counts as full; a leader change causes some too
 
 
@@ -77,11 +77,15 @@ class Republisher:
 
     def reject(self, delivery: Delivery, why: Exception) -> bool:
         """Rejects the delivery, so that RabbitMQ dead-letters it. Returns False if it is no longer valid, or if it is
-        requeued instead, because a classic queue would delete it."""
+        requeued or kept instead, because an adopted queue would delete it."""
         subscription = delivery.tag.subscription
         if not subscription.holds(delivery.tag):
             return False
-        if subscription.is_classic:
+        if subscription.is_near_limit(delivery):
+            text = "%s %s stays with this consumer, because RabbitMQ may delete it if it is returned again: %s"
+            log.error(text, delivery.queue, delivery.message.id, why)
+            return False
+        if subscription.form is not None:
             text = "%s %s returns to its queue in %g s: no copy of it can be published: %s"
             log.error(text, delivery.queue, delivery.message.id, GIVE_BACK_DELAY, why)
             asyncio.get_running_loop().call_later(GIVE_BACK_DELAY, subscription.give_back, [delivery.tag])

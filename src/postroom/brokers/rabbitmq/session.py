@@ -237,14 +237,14 @@ class RabbitMQSession(Session):
             self._republisher.reject(delivery, error)
 
     def count_return(self, delivery: Delivery) -> None:
-        """Replaces an event that a classic queue has redelivered by a copy that records this: see ``classic``."""
+        """Replaces an event that an adopted queue has redelivered by a copy that records this: see ``adopted``."""
         if not self._closing:
             self._withhold(self._copying.start(self._count_return(delivery)))
 
     async def _count_return(self, delivery: Delivery) -> None:
         headers = {**delivery.message.headers, messages.RETURNED: True}
         try:
-            await self._replace(delivery, headers, delivery.tag.subscription.queue, 0.0)
+            await self._replace(delivery, headers, self._target(delivery, headers), 0.0)
         except (Refused, ValueError):  # it runs uncounted, which is better than not at all
             if delivery.tag.subscription.holds(delivery.tag):
                 self.arrived([delivery])

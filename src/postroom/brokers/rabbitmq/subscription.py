@@ -12,7 +12,7 @@ from postroom.brokers.session import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 
-from . import classic, messages, topology
+from . import adopted, messages, topology
 from .amqp import frames
 from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
 from .amqp.frames import Delivered
@@ -74,7 +74,7 @@ class Subscription:
         self.beyond = 0  # see ``Session.subscribe``
         self.paused: bool | None = None  # not known yet
         self.reported_paused = False
-        self.is_classic = False
+        self.form: str | None = None  # set if the queue is known to be adopted
         self._has_refused_timeout = False  # this reveals a classic queue to an account that may not declare it
         self.asking = asyncio.Lock()  # keeps the checks for a pause in order
         self.unresponsive = ""  # a queue that has ended the connection, and is first probed on another one
@@ -172,7 +172,8 @@ class Subscription:
         self._channel = channel
 
     async def _declare(self, connection: Connection) -> None:
-        self.is_classic = await topology.declare_queue(connection, self.queue) or self._has_refused_timeout
+        form = await topology.declare_queue(connection, self.queue)
+        self.form = form or (adopted.CLASSIC if self._has_refused_timeout else None)
 
     def _on_lost(self, channel: Channel, why: str) -> None:
         if channel is self._channel:
@@ -202,7 +203,8 @@ class Subscription:
         channel = self._channel
         assert channel is not None
         # RabbitMQ 4.3 refuses this argument for a classic queue.
-        arguments = {} if self.is_classic and queue == self.queue else {"x-consumer-timeout": CONSUMER_TIMEOUT}
+        is_classic = self.form == adopted.CLASSIC and queue == self.queue
+        arguments = {} if is_classic else {"x-consumer-timeout": CONSUMER_TIMEOUT}
         try:
             await channel.call("basic_consume", queue=queue, consumer_tag=tag, arguments=arguments)
         except BrokerError as error:
@@ -308,7 +310,10 @@ class Subscription:
         for tag, properties, body, _, redelivered in taken:
             message, returns, named = messages.decode(properties, body)
             delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named)
-            if redelivered and (self.is_classic or classic.is_uncounted(properties)):
+            if self.is_near_limit(delivery):
+                self._session.count_return(delivery)
+                continue
+            if redelivered and (self.form == adopted.CLASSIC or adopted.is_uncounted(properties)):
                 delivery.returns += 1
                 if not returns and not h.marked(message.headers) and self.wanted is not None and self.paused is False:
                     self._session.count_return(delivery)
@@ -317,6 +322,10 @@ class Subscription:
         self._room_changed()
         if deliveries:
             self._pass_on(deliveries)
+
+    def is_near_limit(self, delivery: Delivery) -> bool:
+        """Returns whether an adopted queue has redelivered this event so often that it may soon delete it."""
+        return self.form is not None and delivery.returns >= adopted.MAX_RETURNS
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
         if self.wanted is None or self.paused is not False:

@@ -18,7 +18,7 @@ from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Header
 
-from . import classic, delays
+from . import adopted, delays
 from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted
 from .declaring import QUORUM, Declaration, DeclarationConflict, declare_all, exchange, probably_exists
 from .declaring import queue as declared
@@ -138,12 +138,13 @@ async def declare_stream(connection: Connection, stream: str) -> None:
         await asyncio.sleep(0.1)
 
 
-async def declare_queue(connection: Connection, queue: str) -> bool:
-    """Declares a stream, or a queue with its dead-letter queue. Returns whether the queue is known to exist as a
-    classic queue, which is only bound. The exchanges must exist. Raises BrokerError."""
+async def declare_queue(connection: Connection, queue: str) -> str | None:
+    """Declares a stream, or a queue with its dead-letter queue. Returns the queue's form if it is known to be
+    adopted. A queue that this process has adopted and that was deleted since is declared in that form again. The
+    exchanges must exist. Raises BrokerError."""
     if is_stream(queue):
         await declare_stream(connection, queue)
-        return False
+        return None
     if not queue or len(queue.encode()) > MAX_NAME_SIZE or queue.startswith("amq."):
         raise BrokerError(
             f"{queue!r} cannot be a queue's name on RabbitMQ: 1 to {MAX_NAME_SIZE} bytes, not starting with amq."
@@ -152,26 +153,26 @@ async def declare_queue(connection: Connection, queue: str) -> bool:
     # RabbitMQ must have written the first queue to disk.
     key = delays.due_binding(queue)
     main = main_queue(queue, (delays.KNOWN, key))
+    form = connection.adopted.get(queue)
+    expected = main if form is None else declared(queue, adopted.arguments(form), main.bindings)
     try:
-        await _make_known(connection, key, [main, dead_queue(queue)])
+        await _make_known(connection, key, [expected, dead_queue(queue)])
     except DeclarationConflict as conflict:
-        if conflict.name != queue or not await classic.is_classic(connection, queue):
+        if conflict.name != queue:
             raise
+        form = connection.adopted[queue] = await check_queue(connection, queue)
         await _make_known(connection, key, [structs.replace(main, options={"passive": True}), dead_queue(queue)])
-        return True
-    return False
+    return form
 
 
-async def check_queue(connection: Connection, queue: str) -> bool:
-    """Verifies the arguments of a main queue that exists, and returns whether it is known to be a classic queue.
-    Raises DeclarationConflict if it is neither that nor Postroom's own, and BrokerError."""
+async def check_queue(connection: Connection, queue: str) -> str | None:
+    """Verifies the arguments of a main queue that exists, and returns its form if it is known to be adopted. Raises
+    DeclarationConflict if it is neither that nor Postroom's own, and BrokerError."""
     try:
         await main_queue(queue).check(connection)
-    except DeclarationConflict:
-        if not await classic.is_classic(connection, queue):
-            raise
-        return True
-    return False
+    except DeclarationConflict as conflict:
+        return await adopted.form_of(connection, conflict)
+    return None
 
 
 async def declare_shards(connection: Connection, queue: str) -> bool:

@@ -46,6 +46,7 @@ class Connection:
         self.on_unblocked: Callable[[], None] = ignore
         self.version = ""  # of the broker
         self.names = Names()
+        self.adopted: dict[str, str | None] = {}  # the forms of queues, shared by all connections of a ``Broker``
         self.max_frame = MAX_FRAME_SIZE
         self.max_channels = 0
         self.max_body: int | None = None  # bytes of a message; known after the broker has refused a larger one
