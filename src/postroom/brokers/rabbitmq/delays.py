@@ -14,16 +14,18 @@ waits until its queue exists again: see ``unroutable``.
 """
 
 import math
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from postroom.errors import Unsupported
+from postroom.errors import BrokerError, Unsupported
 
-from .amqp.connection import Connection, NotPermitted
-from .declaring import QUORUM, Declaration, declare_all, exchange, probably_exists, queue
+from .amqp.connection import ChannelClosed, Connection, NotPermitted
+from .declaring import PRECONDITION_FAILED, QUORUM, Declaration, declare_all, exchange, probably_exists, queue
 
 RUNGS: Final = 25
 MAX_DELAY: Final = 2**RUNGS - 1  # seconds: 388 days
+SPARE_QUEUES: Final = 3  # places that new rungs leave free under max-queues: each consumer needs one to start
 LADDER: Final = "postroom.delay."
 DUE: Final = "postroom.due"
 KNOWN: Final = LADDER + "known"
@@ -70,12 +72,23 @@ def destination(key: str) -> str:
     return unquote(key.split(".", RUNGS)[-1])
 
 
-async def declare_ladder(connection: Connection) -> None:
-    """Declares all delay queues and exchanges, which takes about 0.3 s the first time. Raises BrokerError."""
-    if not await probably_exists(queue(rung(0), {}), connection):
+def rungs_needed(first: str) -> int:
+    """Returns the number of rungs that an event needs if it is published to the exchange ``first``."""
+    return int(first.removeprefix(LADDER)) + 1 if first.startswith(LADDER) else 0
+
+
+async def declare_ladder(connection: Connection, rungs: int = RUNGS) -> None:
+    """Declares the lowest ``rungs`` delay queues and their exchanges, lowest first. Declares none if the virtual host
+    has no room for all of them. Raises BrokerError."""
+    existing = rungs
+    while existing and not await probably_exists(queue(rung(existing - 1), {}), connection):
+        existing -= 1
+    if existing < rungs:
+        await _check_room(connection, rungs, rungs - existing)
+    if not existing:
         await declare_all(connection, [FREED])  # first, so that a half-declared ladder does not look like an old one
     declarations = [exchange(DUE, "topic", [(rung(0), _digit(0, 0))])]
-    for level in range(RUNGS):
+    for level in range(rungs):
         name = rung(level)
         arguments: dict[str, Any] = {
             **QUORUM,
@@ -84,9 +97,33 @@ async def declare_ladder(connection: Connection) -> None:
             "x-dead-letter-strategy": "at-least-once",
             "x-overflow": "reject-publish",
         }
-        above = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < RUNGS else []
+        above = [(rung(level + 1), _digit(level + 1, 0))] if level + 1 < rungs else []
         declarations += [exchange(name, "topic", above), queue(name, arguments, [(name, _digit(level, 1))])]
     await declare_all(connection, declarations, needed=declarations[-2:-1])
+
+
+async def _check_room(connection: Connection, rungs: int, missing: int) -> None:
+    """Raises BrokerError unless the virtual host has room for the missing rungs and ``SPARE_QUEUES``. AMQP does not
+    show the limit, and a rung can never be deleted safely, so this tries it with temporary queues."""
+    names: list[str] = []
+    try:
+        with suppress(NotPermitted):
+            async with await connection.channel() as channel:
+                for _ in range(missing + SPARE_QUEUES):
+                    names.append((await channel.call("queue_declare", queue="", exclusive=True)).queue)
+    except ChannelClosed as error:
+        if error.code != PRECONDITION_FAILED or "queue limit" not in str(error):
+            raise
+        raise BrokerError(
+            f"delays of {2 ** (rungs - 1):,} s and more need {missing} more delay queues, and {SPARE_QUEUES} places"
+            f" must stay free for consumers, but the virtual host's limit max-queues leaves room for {len(names)}:"
+            f" have it raised by {missing + SPARE_QUEUES - len(names)}, delete unused queues, or use a shorter delay"
+        ) from error
+    finally:
+        if names and connection.alive:
+            async with await connection.channel() as channel:
+                for name in names:
+                    await channel.call("queue_delete", queue=name)
 
 
 async def is_free(connection: Connection) -> bool:

@@ -106,10 +106,11 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
-        yield ok(
+        yield warning(
             "policies",
-            "they cannot be seen over AMQP; message-ttl, max-length or expires on Postroom's queues lose events,"
-            " dead-letter-routing-key their retries (rabbitmqctl list_policies, list_operator_policies)",
+            "they are unknown, because AMQP does not show them; message-ttl, max-length or expires on Postroom's"
+            " queues lose events, dead-letter-routing-key their retries",
+            "name RabbitMQ's management API in the setting management, with a user that has the tag monitoring",
         )
         return
     try:

@@ -34,7 +34,7 @@ class Republisher:
         self._connection: Connection | None = None
         self._channels: dict[str, ConfirmChannel] = {}  # by queue; each of these queues is declared
         self._replies: Channel | None = None
-        self._delays_declared = False
+        self._rungs = 0  # the number of delay queues that are declared
         self._refusals: dict[str, int] = {}  # in a row, by the queue that a copy enters first
 
     async def replace(self, delivery: Delivery, headers: Headers, target: str, delay: float = 0.0) -> bool:
@@ -97,19 +97,19 @@ class Republisher:
 
     async def _republish(self, delivery: Delivery, headers: Headers, exchange: str, key: str) -> None:
         queue = delivery.queue
-        confirms = await self._ready(queue, delayed=exchange != topology.EXCHANGE)
+        confirms = await self._ready(queue, delays.rungs_needed(exchange))
         try:
             await confirms.republish(delivery.message, headers, exchange, key)
         except BrokerError:
             # The retry uses a new channel (see Sender._refused), and declares anything that was deleted.
-            self._delays_declared = False
+            self._rungs = 0
             if self._channels.get(queue) is confirms:
                 del self._channels[queue]
             if confirms.idle and confirms.channel.open:
                 await confirms.close()
             raise
 
-    async def _ready(self, queue: str, delayed: bool) -> ConfirmChannel:
+    async def _ready(self, queue: str, rungs: int) -> ConfirmChannel:
         async with self._lock:
             connection = await self._connected()
             if connection.blocked:
@@ -122,9 +122,9 @@ class Republisher:
                 if idle and len(self._channels) >= connection.max_channels // 2:
                     await self._channels.pop(idle[0]).close()
                 confirms = self._channels[queue] = await ConfirmChannel.on(connection)
-            if delayed and not self._delays_declared:
-                await delays.declare_ladder(connection)
-                self._delays_declared = True
+            if rungs > self._rungs:
+                await delays.declare_ladder(connection, rungs)
+                self._rungs = rungs
             return confirms
 
     async def connection(self) -> Connection:
@@ -135,7 +135,7 @@ class Republisher:
     async def _connected(self) -> Connection:
         if self._connection is None or not self._connection.alive:
             self._channels.clear()
-            self._delays_declared = False
+            self._rungs = 0
             self._connection = await self._connect()
         return self._connection
 

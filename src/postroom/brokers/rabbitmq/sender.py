@@ -74,6 +74,11 @@ class Call(Struct, eq=False):
     given_up: bool = False  # none of its items is sent from now on
     why: str = ""
 
+    @property
+    def rungs(self) -> int:
+        """The number of delay queues that its messages need. They all have the same delay."""
+        return delays.rungs_needed(self.items[0].exchange)
+
     def settle(self, item: Item, state: int, why: str) -> None:
         """Gives an item its final state (CONFIRMED, FAILED or UNKNOWN). The last item wakes the publishing thread."""
         item.state, item.why = state, why
@@ -118,7 +123,7 @@ class Sender:
         self._queues: dict[str, _Queue] = {}
         self._ready: deque[_Queue] = deque()  # queues with messages to send, served round-robin
         self._opening = 0  # channels that are being opened
-        self._delays_declared = False
+        self._rungs = 0  # the number of delay queues that are declared
         self._closed = False
         # Running totals, whose difference is in flight. Only the loop changes the settled totals.
         self._written = self._written_bytes = 0
@@ -201,7 +206,7 @@ class Sender:
             return False
         if call.urgent and not call.urgent <= queue.urgent.keys():
             return False
-        return self._delays_declared or not call.delayed
+        return not call.delayed or call.rungs <= self._rungs
 
     def _number(self, queue: _Queue, pieces: list[bytes]) -> list[tuple[_Queue, Part]]:
         """Marks as many items of the queue's first part as fit as SENT, and appends their frames to ``pieces``.
@@ -294,7 +299,7 @@ class Sender:
     def _lose(self) -> None:
         """Resets the state after a lost connection. Sent items are settled already, and unsent ones keep waiting."""
         with self._lock:
-            self._connection, self._delays_declared = None, False
+            self._connection, self._rungs = None, 0
             for queue in self._queues.values():
                 queue.channel, queue.declared = None, False
                 queue.urgent.clear()
@@ -360,15 +365,15 @@ class Sender:
                 queue.sharded = await topology.declare_shards(connection, calls[0].queue)
         for target in {target for call in calls for target in call.urgent} - queue.urgent.keys():
             queue.urgent[target] = await topology.declare_urgent(connection, target)
-        delayed = not self._delays_declared and any(call.delayed for call in calls)
-        if delayed:
-            await delays.declare_ladder(connection)
+        rungs = max((call.rungs for call in calls if call.delayed), default=0)
+        if rungs > self._rungs:
+            await delays.declare_ladder(connection, rungs)
         if channel is None or not channel.open:
             self._make_room(connection)
             channel = await self._new_channel(connection)
         if connection is self._connection:
             queue.channel, queue.declared = channel, True
-            self._delays_declared = self._delays_declared or delayed
+            self._rungs = max(self._rungs, rungs)
 
     async def _new_channel(self, connection: Connection) -> ConfirmChannel:
         return await ConfirmChannel.on(connection, self._lock, self.settled)
@@ -414,7 +419,7 @@ class Sender:
             item.returned = False
             self._queues[call.queue].declared = False
             self._queues[call.queue].urgent.clear()
-            self._delays_declared = self._delays_declared and not call.delayed
+            self._rungs = 0 if call.delayed else self._rungs
             self._retry(item)
 
     def _refused(self, item: Item, channel: ConfirmChannel) -> None:
