@@ -125,6 +125,9 @@ ResultsTable = Callable[[str, Sequence[Any], bool], Any]
 argument is true, the statement changes rows: the call returns their number once the change is on disk. Otherwise it
 returns the rows found. Raises BrokerError."""
 
+UNLESS_LOCKED = "/* unless locked */"
+"""Ends a statement for a ``ResultsTable`` that may change nothing, instead of waiting for a locked row."""
+
 
 class Broker(ABC):
     """Publishes events and manages queues."""

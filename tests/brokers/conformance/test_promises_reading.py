@@ -188,7 +188,7 @@ def test_reading_changes_nothing_and_misses_nothing(
             together.wait(PATIENCE)
             try:
                 step[reader](stock, its_broker, draw)
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 - the other reader must not be left at the barrier
                 if readers == 1 or not isinstance(error, BrokerError):  # only a second reader is a reason to refuse
                     wrong.append(f"step {number} {[each.__name__ for each in step]}, reader {reader}: {error!r}")
 

@@ -188,10 +188,21 @@ SELECT published, {NOW}, lane, id, $4, body FROM it
 BURY: Final = f"""{_MINE}
 INSERT INTO postroom.dead (published, queue, id, headers, body) SELECT published, $5, id, $4, body FROM it
 """  # noqa: S608
-# $2 lanes, $3 events
+
+
+def _locked(lanes: str, numbers: str) -> str:
+    """Returns SQL for the numbers of those of these events whose rows another transaction has locked."""
+    rows = f"SELECT seq FROM postroom.events WHERE lane = ANY ({lanes}::text[]) AND seq = ANY ({numbers}::bigint[])"  # noqa: S608
+    return f"{rows} AND seq <> ALL (ARRAY({rows} FOR UPDATE SKIP LOCKED))"
+
+
+LOCKED: Final = _locked("$1", "$2")
+
+# Changes nothing if one of the rows is locked. $2 lanes, $3 events
 NOTE: Final = f"""
 WITH {_ME} UPDATE postroom.events SET headers = $4
 WHERE lane = ANY ($2::text[]) AND seq = ANY ($3::bigint[]) AND EXISTS (SELECT FROM me)
+  AND NOT EXISTS ({_locked("$2", "$3")})
 """  # noqa: S608
 
 # $2 claim, $3 events of it that go back, $4 those that stay, $5 id of the claim for those that go back
@@ -208,29 +219,30 @@ UPDATE postroom.claims SET seqs = $4 WHERE id = $2 AND cardinality($4) > 0 AND E
 # Delayed events that are due go behind those that wait, in the order in which they were due. The index finds them
 # only if NOW is one value, which a query of its own makes of it. $1 lock, $2 limit, $3 for how many seconds they may
 # be overdue: while any session keeps a transaction open, a scan from the beginning reads past all that was due since.
+# Returns the number of events for each lane, and a row without a lane that has the time up to which it has looked.
 PROMOTE: Final = f"""
 WITH turn AS MATERIALIZED (
-    SELECT pg_try_advisory_xact_lock($1) AS mine
+    SELECT pg_try_advisory_xact_lock($1) AS mine, {NOW} AS now
 ), due AS (
     DELETE FROM postroom.delayed WHERE seq = ANY (ARRAY(
-        SELECT seq FROM postroom.delayed WHERE due <= (SELECT {NOW}) AND due > (SELECT {NOW}) - $3
+        SELECT seq FROM postroom.delayed WHERE due <= (SELECT now FROM turn) AND due > (SELECT now FROM turn) - $3
           AND (SELECT mine FROM turn)
-        ORDER BY due, seq LIMIT $2))
+        ORDER BY due, seq LIMIT $2 FOR UPDATE SKIP LOCKED))
     RETURNING *
 ), ready AS (
     INSERT INTO postroom.events (published, since, lane, id, headers, body)
     SELECT published, due, lane, id, headers, body FROM due ORDER BY due, seq
     RETURNING lane
 )
-SELECT lane, count(*) FROM ready GROUP BY lane
+SELECT lane, count(*), NULL FROM ready GROUP BY lane UNION ALL SELECT NULL, 0, now FROM turn
 """  # noqa: S608
 
 # The next statements are a session's poll, which it runs each second. The first returns whether it is still
 # registered, a snapshot, and the seconds until the next delayed event is due.
-# $1 session, $2 as $3 of ``PROMOTE``
+# $1 session, $2 as $3 of ``PROMOTE``, $3 the time up to which delayed events are ignored
 STANDING: Final = f"""
 SELECT EXISTS (SELECT {IS_REGISTERED.format("$1")}), pg_current_snapshot()::text, (
-    SELECT min(due) FROM postroom.delayed WHERE due > (SELECT {NOW}) - $2) - {NOW}
+    SELECT min(due) FROM postroom.delayed WHERE due > (SELECT greatest({NOW} - $2, $3))) - {NOW}
 """  # noqa: S608
 
 PAUSED: Final = "SELECT name FROM postroom.queues WHERE paused"
@@ -261,5 +273,7 @@ GROUP BY queue
 """
 
 QUESTIONS: Final = """
-DELETE FROM postroom.questions WHERE session = $1 RETURNING seq, asker, expires, queue, event, how
+DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
+    SELECT seq FROM postroom.questions WHERE session = $1 FOR UPDATE SKIP LOCKED))
+RETURNING seq, asker, expires, queue, event, how
 """

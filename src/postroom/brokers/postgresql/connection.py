@@ -23,6 +23,10 @@ _T = TypeVar("_T")
 SETUP_TIMEOUT: Final = 10.0
 """Seconds that the server may take for the setup queries of a new connection."""
 
+IMPATIENT: Final = "set_config('lock_timeout', '100ms', true)"
+"""SQL that makes the current transaction fail with LockNotAvailable instead of waiting long for a lock. Unlike SKIP
+LOCKED, it costs nothing for each row."""
+
 _SETTINGS: Final = {
     # These override the defaults of the role or database: limits for web requests must not apply to us. But
     # default_transaction_read_only stays as it is: operators fence a database with it before they move it.

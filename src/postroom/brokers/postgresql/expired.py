@@ -5,9 +5,11 @@ from the beginning would read past every row that was deleted since."""
 
 from typing import Final
 
+from psycopg import errors
+
 from postroom.brokers.stream import STREAM_RETENTION, max_stream_size
 
-from .connection import Connection
+from .connection import IMPATIENT, Connection
 from .namespace import lock_number
 from .offsets import NUMBERING_BATCH_SIZE, numbered
 from .schema import NOW
@@ -39,7 +41,7 @@ WITH ends AS MATERIALIZED (
     ) oldest, (
         SELECT last, bytes FROM postroom.offsets WHERE stream = $1 ORDER BY last DESC LIMIT 1
     ) newest
-    WHERE pg_try_advisory_xact_lock($4)
+    WHERE pg_try_advisory_xact_lock($4) AND {IMPATIENT} IS NOT NULL
 ), old AS MATERIALIZED (
     SELECT last, seqs FROM ends, LATERAL (
         SELECT * FROM postroom.offsets WHERE stream = $1 AND last >= first AND last < until
@@ -59,9 +61,12 @@ RETURNING last
 
 _REPLIES: Final = f"""
 DELETE FROM postroom.replies WHERE seq = ANY (ARRAY(
-    SELECT seq FROM postroom.replies WHERE expires < {NOW} ORDER BY expires LIMIT 1000))
+    SELECT seq FROM postroom.replies WHERE expires < {NOW} ORDER BY expires LIMIT 1000 FOR UPDATE SKIP LOCKED))
 """  # noqa: S608
-_QUESTIONS: Final = f"DELETE FROM postroom.questions WHERE expires < {NOW}"  # noqa: S608
+_QUESTIONS: Final = f"""
+DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
+    SELECT seq FROM postroom.questions WHERE expires < {NOW} FOR UPDATE SKIP LOCKED))
+"""  # noqa: S608
 
 
 def delete_expired(connection: Connection) -> float:
@@ -76,6 +81,9 @@ def delete_expired(connection: Connection) -> float:
     more = False
     for (stream,) in streams.fetchall():
         lock = lock_number(connection.server.schema, f"shorten {stream}")
-        new, deleted = numbered(connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock)
+        try:
+            new, deleted = numbered(connection, stream, _SHORTEN, STREAM_RETENTION, max_stream_size(stream), lock)
+        except errors.LockNotAvailable:
+            continue  # a later call shortens this stream
         more = more or bool(deleted) or new >= NUMBERING_BATCH_SIZE
     return 1.0 if more else 60.0

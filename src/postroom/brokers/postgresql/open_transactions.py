@@ -14,27 +14,36 @@ IDLE_TRANSACTION: Final = 120.0
 """Seconds for which a transaction that has written, or that blocks others, may be idle."""
 LONG_TRANSACTION: Final = 600.0
 """Seconds for which any transaction may be open."""
+LONG_WAIT: Final = 5.0
+"""Seconds for which a transaction may block a statement on the broker's tables or the outbox."""
 MAX_AGE: Final = 1_000_000
 """The same in transactions, for another role's session, whose times are hidden."""
 MAX_LISTED: Final = 5
 MAX_QUERY_LENGTH: Final = 200
 
+# A session that itself waits for a lock is not the cause.
+_STALLS: Final = """(session.wait_event_type IS DISTINCT FROM 'Lock' AND EXISTS (
+    SELECT FROM pg_stat_activity other
+    WHERE CASE WHEN other.wait_event_type = 'Lock' AND other.query_start < clock_timestamp() - interval '{wait:f} s'
+                AND other.query ~ 'postroom(_[^ .]+)?"?[.]|postroom_(outbox|relay)'
+               THEN session.pid = ANY (pg_blocking_pids(other.pid)) END))"""
 # A dump is expected to take long. In READ COMMITTED, an idle transaction has no backend_xmin.
-_SESSIONS: Final = """
+_SESSIONS: Final = f"""
 SELECT pid, usename::text, application_name, extract(epoch FROM clock_timestamp() - xact_start)::float8,
        CASE WHEN starts_with(state, 'idle') THEN extract(epoch FROM clock_timestamp() - state_change)::float8 END,
        query, backend_xid IS NOT NULL OR backend_xmin IS NOT NULL,
        (SELECT count(*) FROM pg_stat_activity other
         WHERE CASE WHEN other.wait_event_type = 'Lock' THEN session.pid = ANY (pg_blocking_pids(other.pid)) END),
        (SELECT string_agg(DISTINCT relname, ' ') FROM pg_locks JOIN pg_class ON pg_class.oid = relation
-        WHERE pg_locks.pid = session.pid AND relkind IN ('r', 'p') AND mode <> 'AccessShareLock')
+        WHERE pg_locks.pid = session.pid AND relkind IN ('r', 'p') AND mode <> 'AccessShareLock'),
+       {_STALLS}
 FROM pg_stat_activity session
 WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NOT NULL
   AND application_name <> 'pg_dump'
-  AND coalesce(xact_start < clock_timestamp() - interval '{seconds:f} s',
-               greatest(age(backend_xmin), age(backend_xid)) >= {age:d})
+  AND (coalesce(xact_start < clock_timestamp() - interval '{{seconds:f}} s',
+                greatest(age(backend_xmin), age(backend_xid)) >= {{age:d}}) OR {_STALLS})
 ORDER BY xact_start
-"""
+"""  # noqa: S608
 _PREPARED: Final = """
 SELECT gid, quote_literal(gid), extract(epoch FROM clock_timestamp() - prepared)::float8 FROM pg_prepared_xacts
 WHERE database = current_database() AND prepared < clock_timestamp() - interval '{seconds:f} s' ORDER BY prepared
@@ -50,17 +59,18 @@ Query = Callable[[str], Sequence[Sequence[Any]]]
 
 
 def find(query: Query) -> list[Hazard]:
-    """Returns the oldest of the transactions that have been open for too long. Raises what ``query`` raises."""
+    """Returns the oldest of the transactions that have been open for too long, or that block Postroom. Raises what
+    ``query`` raises."""
     return [*_of_sessions(query), *_prepared(query)][:MAX_LISTED]
 
 
 def _of_sessions(query: Query) -> Iterator[Hazard]:
-    rows = query(_SESSIONS.format(seconds=min(IDLE_TRANSACTION, LONG_TRANSACTION), age=MAX_AGE))
-    for pid, user, application, age, idle, last, holds_rows, blocked, written in rows:
+    rows = query(_SESSIONS.format(seconds=min(IDLE_TRANSACTION, LONG_TRANSACTION), age=MAX_AGE, wait=LONG_WAIT))
+    for pid, user, application, age, idle, last, holds_rows, blocked, written, stalls in rows:
         tables = (written or "").split()
         is_once = any(table.endswith("inbox") for table in tables)  # the worker's time limit ends it
         is_abandoned = (idle or 0) >= IDLE_TRANSACTION and (blocked or (holds_rows and not is_once))
-        if age is not None and age < LONG_TRANSACTION and not is_abandoned:
+        if age is not None and age < LONG_TRANSACTION and not is_abandoned and not stalls:
             continue
         what = f"the session {pid} of {user} has kept a transaction open for {_minutes(age)}"
         details = [f"application {application}" if application else "no application name"]

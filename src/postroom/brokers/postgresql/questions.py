@@ -19,7 +19,11 @@ INSERT INTO postroom.questions (session, expires, asker, queue, event, how)
 SELECT session, {NOW} + $2, $3, $4, $5, $6 FROM unnest($1::bigint[]) session
 """  # noqa: S608
 _ANSWERS: Final = "DELETE FROM postroom.replies WHERE caller = $1 RETURNING id, body"
-_FORGET: Final = f"DELETE FROM postroom.questions WHERE session = ANY ($1) AND (asker = $2 OR expires < {NOW})"  # noqa: S608
+_FORGET: Final = f"""
+DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
+    SELECT seq FROM postroom.questions WHERE session = ANY ($1) AND (asker = $2 OR expires < {NOW})
+    FOR UPDATE SKIP LOCKED))
+"""  # noqa: S608
 
 
 def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:

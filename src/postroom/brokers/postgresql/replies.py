@@ -13,7 +13,7 @@ from .link import Listening
 # $1 caller
 _COLLECT: Final = """
 DELETE FROM postroom.replies WHERE seq = ANY (ARRAY(
-    SELECT seq FROM postroom.replies WHERE caller = $1 ORDER BY seq LIMIT 100))
+    SELECT seq FROM postroom.replies WHERE caller = $1 ORDER BY seq LIMIT 100 FOR UPDATE SKIP LOCKED))
 RETURNING seq, id, body, headers
 """
 

@@ -9,10 +9,11 @@ from typing import Any
 import psycopg
 from psycopg import errors
 
+from postroom.brokers.base import UNLESS_LOCKED
 from postroom.brokers.tables.results_thread import Query, ResultsThread
 
 from . import faults
-from .connection import Connection, Server
+from .connection import IMPATIENT, Connection, Server
 from .link import Link
 
 
@@ -30,16 +31,20 @@ def _send(connection: Connection, queries: list[Query]) -> None:
     """Runs the queries in one synchronous commit. If a crash undid a checkpoint, its step would run again."""
     try:
         with connection.round_trip() as trip:
+            trip.execute(f"SELECT {IMPATIENT}")
             asked = [trip.execute(_within(query.statement), _storable(query.values)) for query in queries]
     except psycopg.Error as error:
-        if not (faults.is_data_error(error) or isinstance(error, errors.DeadlockDetected | errors.ProgrammingError)):
+        locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
+        if not (locked or faults.is_data_error(error) or isinstance(error, errors.ProgrammingError)):
             raise
-        # One of them is at fault, or they have deadlocked with another process: each gets a transaction of its own.
+        # One of them is at fault, or needs a row that another process has locked: each gets a transaction of its own.
         for query in queries:
-            if len(queries) == 1:
-                query.error = error
-            else:
+            if len(queries) > 1:
                 _send(connection, [query])
+            elif locked and query.statement.endswith(UNLESS_LOCKED):
+                query.found = 0
+            else:
+                query.error, query.locked = error, locked
         return
     for query, result in zip(queries, asked, strict=True):
         query.found = result.rowcount if query.changes else result.fetchall()

@@ -111,7 +111,7 @@ class RoundTrip:
             if name is None:
                 name = names[statement, types] = b"postroom_%d" % next(self._statements.numbers)
                 self._pgconn.send_prepare(name, statement.encode(), types)
-                self._awaited.append(Result(self, adapter))
+                self._awaited.append(Result(self, adapter, prepares=(statement, types)))
             self._pgconn.send_query_prepared(name, written, formats, wanted)
         result = Result(self, adapter)
         self._awaited.append(result)
@@ -136,16 +136,24 @@ class RoundTrip:
                 raise self.error or OperationalError("the connection is lost")
 
     def _receive(self, arrived: "PGresult") -> None:
-        self._awaited.popleft().arrived = arrived
+        result = self._awaited.popleft()
+        result.arrived = arrived
+        if result.prepares is not None and arrived.status != ExecStatus.COMMAND_OK:
+            self._statements.names.pop(result.prepares, None)
         if arrived.status == ExecStatus.FATAL_ERROR and self.error is None:
             self.error = errors.error_from_result(arrived)
-            self._statements.names.clear()  # a statement may have failed to be prepared
+            # Lock timeouts are routine, and the server would keep each forgotten statement.
+            if not isinstance(self.error, errors.LockNotAvailable):
+                self._statements.names.clear()  # a prepared statement may have become invalid
 
 
 class Result:
     """The future result of a statement. Reading it blocks until it has arrived, and may raise psycopg.Error."""
 
-    def __init__(self, trip: RoundTrip, adapter: "abc.Transformer") -> None:
+    def __init__(
+        self, trip: RoundTrip, adapter: "abc.Transformer", prepares: tuple[str, tuple[int, ...]] | None = None
+    ) -> None:
+        self.prepares = prepares
         self._trip = trip
         self._adapter = adapter
         self.arrived: PGresult | None = None

@@ -43,8 +43,11 @@ OLDEST: Final = 140000
 
 NOW: Final = "extract(epoch FROM clock_timestamp())::float8"
 
-DECLARE: Final = "INSERT INTO postroom.queues (name) SELECT unnest($1::text[]) ON CONFLICT DO NOTHING"
-"""Creates the queues that do not exist."""
+DECLARE: Final = """
+INSERT INTO postroom.queues (name) SELECT wanted FROM unnest($1::text[]) wanted
+WHERE NOT EXISTS (SELECT FROM postroom.queues WHERE name = wanted) ON CONFLICT DO NOTHING
+"""
+"""Creates the queues that do not exist. ON CONFLICT alone would wait for a transaction that has changed one."""
 
 TABLES: Final = f"""
 CREATE TABLE postroom.events (

@@ -37,6 +37,8 @@ POOLED_POLL_INTERVAL: Final = 0.1
 """The poll interval behind a pooler, which does not forward notifications."""
 PASS_ON_INTERVAL: Final = 0.05
 """The minimum seconds between two notifications that pass events on to other sessions."""
+RESUME_INTERVAL: Final = 1.0
+"""Seconds between two attempts to settle the events whose rows another transaction has locked."""
 PROMOTE_BATCH_SIZE: Final = 500
 OVERDUE: Final = 10.0
 """Searches for due events normally go back only this many seconds. Once in this interval a search covers all events,
@@ -75,6 +77,9 @@ class PostgreSQLThread(SessionThread):
         self._poll_at = self._polled = self._renewed = self._remove_at = 0.0
         self._due_at = math.inf
         self._overdue = math.inf
+        self._promoted_until = 0.0  # by the server's clock; for the poll that follows a promotion
+        self._postponed: list[tuple[Command, Change]] = []  # the commands whose answers wait for a locked row
+        self._resume_at = math.inf
         self._all_at = self._expire_at = self._pass_on_at = 0.0
 
     def takes(self, queue: str) -> list[str]:
@@ -93,7 +98,7 @@ class PostgreSQLThread(SessionThread):
         if now >= self._due_at:
             self._set_deadline(connection)
             self._promote(connection)
-        if self._taken or self.commands or self._wants():
+        if self._taken or self.commands or self._wants() or now >= self._resume_at:
             self._turn(connection)
 
     def _set_deadline(self, connection: Connection) -> None:
@@ -106,7 +111,9 @@ class PostgreSQLThread(SessionThread):
             connection.give_up_at(now + LEASE)
 
     def _next_work(self) -> float:
-        return 0.0 if self._connection is None or self._wants() else min(self._poll_at, self._due_at)
+        if self._connection is None or self._wants():
+            return 0.0
+        return min(self._poll_at, self._due_at, self._resume_at)
 
     def _wants(self) -> bool:
         return any(each.wanted() for each in self._subscriptions.values())
@@ -169,6 +176,7 @@ class PostgreSQLThread(SessionThread):
             self._in_hand.clear()
             for subscription in self._subscriptions.values():
                 subscription.held = subscription.held_urgent = 0
+                subscription.postponed.clear()
                 for lane in subscription.lanes.values():
                     lane.claims = 0
                     lane.empty = False
@@ -180,12 +188,16 @@ class PostgreSQLThread(SessionThread):
         if self._connection is not None:
             for subscription in self._subscriptions.values():
                 subscription.prefetch = 0
+            self._resume_at = 0.0
             self._turn(self._connection)
             liveness.leave(self._connection, self._id)
 
     def _close(self) -> None:
         self._connection = None
         self._link.close()
+        for command, _ in self._postponed:
+            self._answer(command, False)
+        self._postponed.clear()
 
     def _register(self) -> Connection:
         connection = self._link.connection()
@@ -212,32 +224,47 @@ class PostgreSQLThread(SessionThread):
     def _turn(self, connection: Connection) -> None:
         self._set_deadline(connection)
         current = Turn(connection, self._id, self._subscriptions, self._in_hand)
+        if time.monotonic() >= self._resume_at:
+            self._resume_at = math.inf
+            current.resume()
         results = [command.act(current) for command in self._take_commands()]
         current.run()
+        if any(each.postponed for each in self._subscriptions.values()):
+            self._resume_at = min(self._resume_at, time.monotonic() + RESUME_INTERVAL)
         if current.subscribed:
             self._poll_at = 0.0  # a new queue may be paused, or have lanes for keys
         if current.deliveries:
             self._post(self._session.arrived, current.deliveries)
         if current.more:
             self._pass_on(current.more)
-        self._carried_out([each.outcome() if isinstance(each, Change) else each for each in results])
+        commands = [*self._postponed, *zip(self._taken, results, strict=True)]
+        self._postponed, self._taken = [], []
+        for command, result in commands:
+            if isinstance(result, Change) and result.postponed:
+                self._postponed.append((command, result))
+            else:
+                self._answer(command, result.outcome() if isinstance(result, Change) else result)
 
     def _promote(self, connection: Connection) -> None:
         """Makes the delayed events that are due ready, and notifies their lanes."""
         rows = connection.execute(
             claims.PROMOTE, (lock_number(self._server.schema, "promote"), PROMOTE_BATCH_SIZE, self._overdue)
         )
-        for lane, count in rows:
-            connection.notify(notification(lane, count))
-        if sum(count for _, count in rows) == PROMOTE_BATCH_SIZE:
+        for lane, count, _ in rows:
+            if lane is not None:
+                connection.notify(notification(lane, count))
+        if sum(count for _, count, _ in rows) == PROMOTE_BATCH_SIZE:
             self._all_at = 0.0  # there may be more, which are as old
+        else:
+            # Any event that is left is locked. If the next poll saw it, the two would alternate without a pause.
+            self._promoted_until = next(until for lane, _, until in rows if lane is None)
         self._poll_at = 0.0
 
     def _poll(self, connection: Connection) -> None:
         now = time.monotonic()
         self._poll_at = now + (POLL_INTERVAL if connection.direct else POOLED_POLL_INTERVAL)
         self._overdue = OVERDUE
-        if now >= self._all_at:
+        if now >= self._all_at and not self._promoted_until:
             self._overdue = math.inf
             self._all_at = now + OVERDUE
         if self._previous:
@@ -296,7 +323,7 @@ class PostgreSQLThread(SessionThread):
         }
         plain = [each.queue for each in subscribed.values() if not each.keyed]
         with connection.round_trip() as trip:
-            standing = trip.execute(claims.STANDING, (self._id, self._overdue))
+            standing = trip.execute(claims.STANDING, (self._id, self._overdue, self._promoted_until))
             paused = trip.execute(claims.PAUSED)
             ready = trip.execute(claims.READY, (list(empty) if self._snapshot else [], self._snapshot))
             keyed = trip.execute(claims.KEYED, (plain,))
@@ -307,6 +334,7 @@ class PostgreSQLThread(SessionThread):
         if not registered:
             raise Lost
         self._confirmed = now
+        self._promoted_until = 0.0
         for lane in empty.values():
             lane.empty = self._snapshot is not None and not lane.blocked
         self._snapshot = snapshot

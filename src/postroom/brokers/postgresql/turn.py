@@ -1,6 +1,9 @@
 """A turn of a session: one round trip, in which it claims new events and settles others.
 
-The claims go first, so that their events arrive while the server flushes the settlements to disk."""
+The claims go first, so that their events arrive while the server flushes the settlements to disk.
+
+Another transaction may have locked the row of an event that is to be settled. Then the settlements time out, and are
+repeated without that event. Its own is postponed: the event stays in its claim, and later turns try again."""
 
 import itertools
 import logging
@@ -9,6 +12,7 @@ from typing import Any, Final
 
 import psycopg
 from msgspec import Struct
+from psycopg import errors
 
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost, TableSubscription
@@ -16,16 +20,21 @@ from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import NOTIFY_HORIZON
 from postroom.errors import BrokerError
 from postroom.policy.urgent import most_urgent
+from postroom.wire import headers as h
 from postroom.wire.message import Headers, Message
 from postroom.wire.reply import Reply
 
 from . import arrays, claims, faults
-from .connection import Connection
+from .connection import IMPATIENT, Connection
 from .lanes import URGENT, beside, queue_of
 from .round_trip import Result, RoundTrip
 from .schema import DECLARE
 
 log = logging.getLogger("postroom.postgresql")
+
+MAX_POSTPONED: Final = 1000
+"""The number of postponed settlements at which a session stops claiming events of their queue. It limits how many
+finished events run again if the consumer stops."""
 
 REPLY: Final = """
 INSERT INTO postroom.replies (caller, id, expires, headers, body) VALUES ($1, $2, $3, $4, $5)
@@ -38,11 +47,13 @@ UNSUBSCRIBE: Final = "DELETE FROM postroom.subscriptions WHERE session = $1 AND 
 
 
 class Claim(Struct, eq=False):
-    """A row of ``claims`` that this session holds. ``left`` counts its unsettled events."""
+    """A row of ``claims`` that this session holds. ``left`` counts its unsettled events, and ``keys`` has
+    the ordering key of each event that has one."""
 
     id: int
     lane: str
     left: int
+    keys: dict[int, str] = {}
 
 
 class Lane(Struct, eq=False):
@@ -78,6 +89,9 @@ class Subscription(TableSubscription, kw_only=True):
     sessions: int = 1
     keys_held_back: bool = False
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
+    postponed: "dict[int, Change | None]" = {}
+    """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
+    events do not count as ``held``."""
 
     def room(self, lane: Lane) -> int:
         """Returns how many events of this lane may be claimed."""
@@ -88,18 +102,22 @@ class Subscription(TableSubscription, kw_only=True):
         """Returns the lanes from which it is worth claiming now."""
         if self.paused or (self.held >= self.prefetch and self.held_urgent >= self.beyond):
             return []
+        if len(self.postponed) >= MAX_POSTPONED:
+            return []
         lanes = [lane for lane in self.lanes.values() if lane.mine and not lane.empty and self.room(lane) > 0]
         return [lane for lane in lanes if not lane.alone] if self.keys_held_back else lanes
 
 
 class Change(Struct, eq=False):
     """A statement that a command has asked for. ``queue`` is the notification to send after its commit. ``moves`` is
-    the number and claim of the event that it removes from its lane. ``error`` is set if the database refuses it."""
+    the number of the event that it removes from its lane. ``error`` is set if the database refuses it. It has no
+    outcome while it is ``postponed``."""
 
     statement: str
     values: Sequence[Any]
     queue: str | None = None
-    moves: tuple[int, Claim] | None = None
+    moves: int | None = None
+    postponed: bool = False
     result: Result | None = None
     error: BrokerError | None = None
 
@@ -123,6 +141,8 @@ class Turn:
         self._subscriptions = subscriptions
         self._in_hand = in_hand
         self._done: dict[str, tuple[list[int], list[int]]] = {}
+        self._settled: dict[int, Claim] = {}  # the events that this turn acknowledges or moves, in order
+        self._locked: set[int] = set()  # the events whose rows are known to be locked
         self._back: list[Change] = []
         self._changes: list[Change] = []
         self._notify: set[str] = set()
@@ -137,6 +157,7 @@ class Turn:
     def acknowledge(self, seqs: dict[str, list[int]]) -> bool:
         for queue, numbers in seqs.items():
             for seq in numbers:
+                self._settled[seq] = self._in_hand[seq]
                 lane = self._let_go(queue, seq)
                 self._done[lane][0].append(seq)
         return True
@@ -148,7 +169,8 @@ class Turn:
                 by_claim.setdefault(self._in_hand[seq], []).append(seq)
                 self._let_go(queue, seq)
             for claim, back in by_claim.items():
-                stay = [seq for seq, its in self._in_hand.items() if its is claim]
+                # The settled events stay too, because their settlement may be postponed.
+                stay = sorted(seq for seq, its in (self._in_hand | self._settled).items() if its is claim)
                 values = self._session, claim.id, sorted(back), stay, self._new_id()
                 self._back.append(Change(claims.GIVE_BACK, values, queue))
             for lane in self._subscriptions[queue].lanes.values():
@@ -199,9 +221,22 @@ class Turn:
 
     # The round trip.
 
+    def resume(self) -> None:
+        """Adds the postponed settlements to this turn. Call it before the commands act. Raises psycopg.Error."""
+        for subscription in self._subscriptions.values():
+            postponed, subscription.postponed = subscription.postponed, {}
+            for seq, change in postponed.items():
+                subscription.claimed(1, 0, self._in_hand[seq].lane.endswith(URGENT))
+                if change is None:
+                    self.acknowledge({subscription.queue: [seq]})
+                else:
+                    self._add_move(seq, change)
+        self._find_locked()
+
     def run(self) -> None:
         """Sends all statements, and reads their results. Raises Lost and psycopg.Error."""
         claimed = False
+        self._postpone()
         if self._back:  # another session may claim these events at once, and must see their attempts
             self._back[:0] = [change for change in self._changes if change.statement is claims.NOTE]
             self._changes = [change for change in self._changes if change.statement is not claims.NOTE]
@@ -210,13 +245,13 @@ class Turn:
                 self._send(trip, self._back)  # first, or the claims would pass them over
                 trip.commit()
                 receive = self._claim(trip)
-                standing = self._settle(trip, self._changes)
+                standing = self._settle(trip, self._changes, impatient=True)
                 receive()
                 claimed = True
         except psycopg.Error as error:
-            if not (claimed and faults.is_data_error(error)):
+            if not claimed:
                 raise
-            standing = self._settle_separately()
+            standing = self._settle_again(error)
         if standing is not None and not standing.fetchall()[0][0]:
             raise Lost
         self._delete_empty()
@@ -278,6 +313,8 @@ class Turn:
             claim.left += 1
             self._in_hand[seq] = claim
             message = Message(event_id, body, decoded(headers), published)
+            if lane.alone and (key := h.key(message.headers)) is not None:
+                claim.keys[seq] = key
             self.deliveries.append(Delivery(subscription.queue, message, returns, seq))
         subscription.claimed(claim.left, size, lane.urgent)
         if claim.left:
@@ -289,8 +326,10 @@ class Turn:
         for claim in self._empty:
             self._connection.execute(claims.SETTLE, (self._session, claim.lane, arrays.numbers([]), [claim.id]))
 
-    def _settle(self, trip: RoundTrip, changes: list[Change]) -> Result | None:
+    def _settle(self, trip: RoundTrip, changes: list[Change], impatient: bool = False) -> Result | None:
         standing = None
+        if impatient and self._settled:
+            trip.execute(f"SELECT {IMPATIENT}")
         self._send(trip, changes)
         for lane, (seqs, used) in self._done.items():
             standing = trip.execute(claims.SETTLE, (self._session, lane, arrays.numbers(sorted(seqs)), used))
@@ -299,6 +338,58 @@ class Turn:
             trip.execute("SELECT pg_notify($1, $2)", (self._server.schema, payload))
         trip.commit()
         return standing
+
+    def _settle_again(self, error: psycopg.Error) -> Result | None:
+        """Repeats the settlements after a lock timeout or a data error. Raises any other error."""
+        while isinstance(error, errors.LockNotAvailable) or faults.is_data_error(error):
+            found = self._find_locked()
+            for seq in found:
+                log.warning(
+                    "%s: another transaction has locked the row of a finished event (postroom.events, seq %d). The"
+                    " event stays in hand until that transaction ends",
+                    queue_of(self._settled[seq].lane),
+                    seq,
+                )
+            self._postpone()
+            if faults.is_data_error(error):
+                return self._settle_separately()
+            try:
+                with self._connection.round_trip() as trip:
+                    # If no event is locked, the lock has ended, or it is on something that all settlements need.
+                    return self._settle(trip, self._changes, impatient=bool(found))
+            except psycopg.Error as again:
+                error = again
+        raise error
+
+    def _find_locked(self) -> list[int]:
+        """Returns and remembers those of the settled events whose rows another transaction has locked."""
+        if not self._settled:
+            return []
+        lanes = list({claim.lane for claim in self._settled.values()})
+        found = [seq for (seq,) in self._connection.execute(claims.LOCKED, (lanes, arrays.numbers([*self._settled])))]
+        self._locked.update(found)
+        return found
+
+    def _postpone(self) -> None:
+        """Takes the settlements of locked events out of this turn. Those of later events of the same key wait too:
+        otherwise the locked event would run again after them if this consumer stopped."""
+        waiting = [(each.queue, seq) for each in self._subscriptions.values() for seq in each.postponed]
+        if not (self._locked or waiting):
+            return
+        keys = {(queue, self._in_hand[seq].keys.get(seq)) for queue, seq in waiting}
+        moves = {change.moves: change for change in self._changes}
+        for seq, claim in list(self._settled.items()):
+            queue, key = queue_of(claim.lane), claim.keys.get(seq)
+            if seq not in self._locked and (key is None or (queue, key) not in keys):
+                continue
+            keys.add((queue, key))
+            self._keep_claimed(seq)
+            change = self._subscriptions[queue].postponed[seq] = moves.get(seq)
+            if change is None:
+                self._done[claim.lane][0].remove(seq)
+            else:
+                change.postponed = True
+                self._changes.remove(change)
 
     def _settle_separately(self) -> Result | None:
         """Repeats each change in a transaction of its own, so that a data error fails only that one."""
@@ -313,7 +404,8 @@ class Turn:
                 if change.moves is None:
                     log.warning("a change to an event or a reply was not stored: %s", change.error)
                 else:
-                    self._hold_again(*change.moves)
+                    lane = self._keep_claimed(change.moves)
+                    self._subscriptions[queue_of(lane.name)].claimed(1, 0, lane.urgent)
         with self._connection.round_trip() as trip:
             return self._settle(trip, [])
 
@@ -322,11 +414,15 @@ class Turn:
         return self._changes[-1]
 
     def _move(self, statement: str, seq: int, values: Sequence[Any], notified: str | None = None) -> Change:
-        claim = self._in_hand[seq]
-        self._let_go(queue_of(claim.lane), seq)
-        change = self._change(statement, (self._session, claim.lane, seq, *values), notified)
-        change.moves = seq, claim
+        change = Change(statement, (self._session, self._in_hand[seq].lane, seq, *values), notified)
+        self._add_move(seq, change)
         return change
+
+    def _add_move(self, seq: int, change: Change) -> None:
+        claim = self._settled[seq] = self._in_hand[seq]
+        self._let_go(queue_of(claim.lane), seq)
+        change.moves, change.postponed = seq, False
+        self._changes.append(change)
 
     def _send(self, trip: RoundTrip, changes: list[Change]) -> None:
         for change in changes:
@@ -352,16 +448,16 @@ class Turn:
                 self._notify.add(queue)  # another session waits for this lane
         return claim.lane
 
-    def _hold_again(self, seq: int, claim: Claim) -> None:
-        """Undoes ``_let_go``."""
-        subscription = self._subscriptions[queue_of(claim.lane)]
-        lane = subscription.lanes[claim.lane]
+    def _keep_claimed(self, seq: int) -> Lane:
+        """Undoes ``_let_go`` for a settled event, except that it does not count as held. Returns its lane."""
+        claim = self._settled.pop(seq)
+        lane = self._subscriptions[queue_of(claim.lane)].lanes[claim.lane]
         if not claim.left:
             self._done[claim.lane][1].remove(claim.id)
             lane.claims += 1
         claim.left += 1
         self._in_hand[seq] = claim
-        subscription.claimed(1, 0, lane.urgent)
+        return lane
 
     def _new_id(self) -> int:
         return self._session << 32 | next(self._numbers) & 0xFFFFFFFF

@@ -1,5 +1,6 @@
 """Runs all threads' statements on the table ``results`` in one thread, which batches concurrent ones."""
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -7,9 +8,12 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.errors import BrokerError
-from postroom.threads import ServiceThread, gate
+from postroom.threads import ServiceThread, gate, sleep
 
 STATEMENT_TIMEOUT: Final = 30.0
+
+LOCK_RETRY_INTERVAL: Final = 0.5
+"""Seconds after which a caller repeats a statement that has met a locked row. The thread serves others meanwhile."""
 
 IDLE_TIMEOUT: Final = 60.0
 """Seconds without a statement after which the connection is closed."""
@@ -19,7 +23,8 @@ MAX_BATCH_SIZE: Final = 100
 
 
 class Query(Struct, eq=False):
-    """A statement. ``found`` gets the rows, or their number if it ``changes`` rows, before ``answered`` is called."""
+    """A statement. ``found`` gets the rows, or their number if it ``changes`` rows, before ``answered`` is called.
+    ``locked`` is set if its ``error`` is that another transaction has locked a row."""
 
     statement: str
     values: Sequence[Any]
@@ -27,6 +32,7 @@ class Query(Struct, eq=False):
     answered: Callable[[], object]
     found: Any = None
     error: Exception | None = None
+    locked: bool = False
 
 
 class ResultsThread:
@@ -46,12 +52,16 @@ class ResultsThread:
         self._thread: ServiceThread[Query] = ServiceThread("postroom-results", self._work, disconnect, IDLE_TIMEOUT)
 
     def __call__(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        answered = gate()
-        query = Query(statement, values, changes, answered.open)
-        self._thread.put(query)
-        if not answered.wait(2 * STATEMENT_TIMEOUT):
-            raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
-        return self._answer_to(query)
+        until = time.monotonic() + STATEMENT_TIMEOUT
+        while True:
+            answered = gate()
+            query = Query(statement, values, changes, answered.open)
+            self._thread.put(query)
+            if not answered.wait(2 * STATEMENT_TIMEOUT):
+                raise BrokerError(f"the table of results was busy for {2 * STATEMENT_TIMEOUT:g} s: try again later")
+            if not query.locked or time.monotonic() >= until:
+                return self._answer_to(query)
+            sleep(LOCK_RETRY_INTERVAL)
 
     async def call_async(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
         """Runs a statement without occupying a thread of the caller's. The caller must limit how long it waits."""
@@ -63,10 +73,15 @@ class ResultsThread:
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(answered.set)
 
-        query = Query(statement, values, changes, wake)
-        self._thread.put(query)
-        await answered.wait()
-        return self._answer_to(query)
+        until = time.monotonic() + STATEMENT_TIMEOUT
+        while True:
+            answered.clear()
+            query = Query(statement, values, changes, wake)
+            self._thread.put(query)
+            await answered.wait()
+            if not query.locked or time.monotonic() >= until:
+                return self._answer_to(query)
+            await asyncio.sleep(LOCK_RETRY_INTERVAL)
 
     def _answer_to(self, query: Query) -> Any:
         if query.error is not None:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec import Struct, structs
 
-from postroom.brokers.base import Broker, ResultsTable
+from postroom.brokers.base import UNLESS_LOCKED, Broker, ResultsTable
 from postroom.brokers.tables.results_thread import ResultsThread
 from postroom.errors import Unsupported
 from postroom.runtime.database import HOW_TO_GIVE
@@ -99,18 +99,18 @@ DELETE FROM results WHERE queue = %s AND event IN (
         AND state IN ({FlowState.DEAD:d}, {ResultState.BURIED:d})
     ) AS its)
 """  # noqa: S608
-_CLEAN: Final = """
+_CLEAN: Final = f"""
 DELETE FROM results WHERE (queue, event) IN (
     SELECT queue, event FROM (SELECT queue, event FROM results WHERE step = '' AND expires < %s) AS its)
-"""
+{UNLESS_LOCKED}"""  # noqa: S608
 # Deletes expired rows that have no flow, such as notifications for a flow that never started.
-_CLEAN_STEPS: Final = """
+_CLEAN_STEPS: Final = f"""
 DELETE FROM results WHERE expires < %s AND (queue, event) IN (
     SELECT queue, event FROM (
         SELECT queue, event FROM results its WHERE expires < %s AND NOT EXISTS (
             SELECT 1 FROM results own WHERE own.queue = its.queue AND own.event = its.event AND own.step = '')
     ) AS alone)
-"""
+{UNLESS_LOCKED}"""  # noqa: S608
 
 
 class Row(Struct, frozen=True):
