@@ -29,7 +29,7 @@ def essence(message: Message) -> tuple[str, bytes, int]:
 
 
 class Stock:
-    """A queue with ready, delayed and dead events. Each method named in ``READINGS`` reads it and checks the answer."""
+    """A queue with ready, delayed and dead events. Each method in ``READINGS`` reads it and checks the answer."""
 
     def __init__(self, site: Site, broker: Broker, queue: str) -> None:
         self.queue = queue
@@ -161,8 +161,8 @@ READINGS = [OF_DELAYED, OF_DEAD, OF_READY, OF_THE_BROKER]
 
 
 def steps(draw: random.Random, readers: int) -> list[list[Reading]]:
-    """Returns a reading for each reader at each step. The first reader does every reading once. The others mostly read
-    the same kind of events as the first, because that is where readers can disturb each other."""
+    """Returns a reading for each reader at each step. The first reader does every reading once. The others mostly
+    read the same kind of events as the first, because that is where readers can disturb each other."""
     drawn = [
         [reading, *(draw.choice(kind if draw.random() < 0.75 else draw.choice(READINGS)) for _ in range(readers - 1))]
         for kind in READINGS

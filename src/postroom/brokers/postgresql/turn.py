@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import psycopg
-from msgspec import Struct
+from msgspec import Struct, field
 from psycopg import errors
 
 from postroom.brokers.session import Delivery
@@ -89,7 +89,7 @@ class Subscription(TableSubscription, kw_only=True):
     sessions: int = 1
     keys_held_back: bool = False
     """Whether a new epoch has just begun, so that consumers of the previous one may still run events with keys."""
-    postponed: "dict[int, Change | None]" = {}
+    postponed: "dict[int, Change | None]" = field(default_factory=dict)
     """The settlements that wait for a locked row, in order, by the event's number. None is an acknowledgement. These
     events do not count as ``held``."""
 
