@@ -52,12 +52,17 @@ def fault(
 
 
 def draw(plan: Plan) -> list[Step]:
-    """The faults of a round. One round in seven has none."""
+    """The faults of a round. One round in seven has none. A fault without a weight is not drawn in the place of
+    another, but added to a quarter of the rounds that have faults."""
     chance = Random(f"{plan.seed} {plan.broker} faults")
     weights = {name: kind.weight for name, kind in FAULTS.items() if kind.applies(plan)}
     names = chance.choices(list(weights), list(weights.values()), k=chance.choice((0, 1, 1, 2, 3, 4, 6)))
     times = sorted(round(chance.uniform(0.5, SPAN), 1) for _ in names)
-    return [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
+    steps = [Step(at, name, chance.randrange(10**6)) for at, name in zip(times, names, strict=True)]
+    for name, weight in weights.items():
+        if steps and not weight and chance.random() < 0.25:
+            steps.append(Step(round(chance.uniform(0.5, SPAN), 1), name, chance.randrange(10**6)))
+    return sorted(steps, key=lambda step: step.at)
 
 
 def _has_server(plan: Plan) -> bool:
@@ -257,6 +262,23 @@ def crash_database(stage: Stage, chance: Random) -> None:
     with stage.harming(Harm.DISCONNECT, stage.plan.nodes):
         stage.database_server.kill()
         stage.database_server.start()
+
+
+@fault("servers", 0)
+def read_everything(stage: Stage, chance: Random) -> None:
+    """An operator looks at the delayed events and the dead letters. No harm is recorded, so this excuses nothing."""
+    for _ in range(chance.choice((1, 3))):
+        stage.look("read")
+
+
+@fault("servers", 0, lambda plan: plan.broker == "postgresql")
+def lock_rows(stage: Stage, chance: Random) -> None:
+    """Another transaction locks the rows of the oldest events, some of which consumers are about to settle."""
+    with stage.processes_lock, stage.harming(Harm.STALL, stage.plan.nodes):
+        lock = "SELECT FROM postroom.{} ORDER BY seq LIMIT 5 FOR UPDATE SKIP LOCKED"
+        wait = f"SELECT pg_sleep({chance.choice((0.3, 2.0))})"
+        stage.server.execute(f"{lock.format('events')}; {lock.format('delayed')}; {wait}", stage.name)
+        time.sleep(1.5)  # consumers try their settlements again once a second
 
 
 @fault("servers", 3, lambda plan: plan.pooled)

@@ -233,9 +233,9 @@ class Stage(ExitStack):
 
     # The state
 
-    def look(self, request: Literal["", "results", "hasten"] = "") -> State:
+    def look(self, request: Literal["", "results", "hasten", "read"] = "") -> State:
         """Asks the observer. With ``results``, it also reads the kept results and the checkpoints. With ``hasten``,
-        it first makes the delayed events of flows due."""
+        it first makes the delayed events of flows due. With ``read``, it first reads the delayed events."""
         assert self._observer.stdin is not None
         print(request, file=self._observer.stdin, flush=True)
         state = msgspec.json.decode(self._answer(), type=State)

@@ -43,6 +43,9 @@ def look_again_and_again(request: str = "") -> State:
         try:
             if request == "hasten":
                 hasten()
+            for queue in WORKLOADS if request == "read" else ():
+                for _, event in broker().peek_delayed(queue, 2):
+                    broker().find(queue, event.id)
             return look(request == "results")
         except (database.Error, PostroomError, CommandFailedError) as error:
             if time.monotonic() > deadline:
