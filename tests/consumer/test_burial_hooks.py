@@ -2,12 +2,17 @@
 
 import os
 import signal
+import time
 
+import pytest
+
+from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, kill
 
 APP = "tests.apps.buried"
+STEPS = "tests.apps.buried_steps"
 
 
 def test_it_is_called_for_every_reason(stage: Stage) -> None:
@@ -101,3 +106,54 @@ def test_an_event_that_is_given_up_while_its_consumer_stops(simulated: Simulated
         dead == [letter["n"] for letter in simulated.effects("told")] == [event]
         or simulated.broker.figures("last").ready == 1
     )
+
+
+def test_a_buried_step_reaches_its_flow_although_on_buried_is_slow(simulated: SimulatedStage) -> None:
+    simulated.publish("campaigns", ["mails", 12])
+    consumer = simulated.consumer("--all", app=STEPS)
+    simulated.until(lambda: len(simulated.dead("mails")) == 12)
+    assert simulated.stop(consumer) == 0
+    simulated.consumer("--all", app=STEPS)
+    time.sleep(60)
+    assert simulated.ns() == [12]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "queue", "flags"),
+    [
+        ("fails", "mails", []),
+        ("fails", "mails", ["--in-process"]),
+        ("fails", "ordered", []),
+        ("hangs", "mails", []),
+        ("cannot start", "mails", ["--no-fork"]),
+    ],
+)
+def test_a_burial_that_cannot_be_recorded_is_postponed(
+    simulated: SimulatedStage, trouble: str, queue: str, flags: list[str]
+) -> None:
+    """The queue's other events run meanwhile, and the steps do not run again, even in another consumer."""
+    count, queues = 2 if queue == "ordered" else 20, ["--queue", "campaigns", "--queue", queue]
+    consumer = simulated.consumer(*queues, *flags, app=STEPS)
+    time.sleep(5)
+    (simulated.folder / trouble).touch()
+    simulated.publish("campaigns", [queue, count])
+    simulated.until(lambda: len(simulated.ns("mail")) == count, 300)
+    simulated.publish(queue, -1)
+    simulated.until(lambda: -1 in simulated.ns("mail"))
+    time.sleep(100)
+    assert (simulated.dead(queue), simulated.ns()) == ([], [])
+    assert "is not buried yet, because its flow or its result cannot be updated" in simulated.log(consumer)
+    assert simulated.stop(consumer) == 0
+    (simulated.folder / trouble).unlink()
+    simulated.consumer(*queues, *flags, app=STEPS)
+    simulated.until(lambda: len(simulated.dead(queue)) == count and simulated.ns() == [count], 700)
+    assert sorted(simulated.ns("mail")) == list(range(-1, count))
+    assert all("the mail server is away" in reason for reason in simulated.reasons(queue).values())
+    assert not any(h.BURYING in letter.headers for letter in simulated.dead(queue))
+
+
+def test_an_event_with_a_malformed_step_header_is_buried(simulated: SimulatedStage) -> None:
+    simulated.publish("mails", 1, headers={h.STEP: "nonsense"})
+    simulated.consumer("--all", app=STEPS)
+    time.sleep(30)
+    assert len(simulated.dead("mails")) == 1

@@ -39,7 +39,7 @@ class Plan(Struct):
     through PgBouncer. Half of the rounds have ``flows`` beside their workloads. Some consumers have shared ``pools``,
     and the ``unforked`` ones import the application in each executor. Some rounds have a schedule, which is due
     ``every`` so many seconds, and some an entry of Celery's ``beat`` schedule. ``options`` are further flags of
-    consumers.
+    consumers. With ``on_buried``, the application has such a hook, which takes so many seconds.
 
     ``pause`` is the seconds between a publisher's first steps. It grows, so that a long outage does not leave a
     backlog of minutes. ``margin`` is the seconds within which an undisturbed process has told the broker what it did,
@@ -61,6 +61,7 @@ class Plan(Struct):
     every: float | None = None
     beat: float | None = None
     options: dict[str, list[str]] = {}
+    on_buried: float | None = None
     pause: float = 0.1
     margin: float = 5.0
 

@@ -174,7 +174,7 @@ class Consumer:
         self._log = consumer_log
         self._hooks = BurialHooks(executors, declared)
         deliveries = self._deliveries = Deliveries(
-            self._broker, loop, own_name, consumer_log, self._hooks.call, executors, lambda: self._status.reports()
+            self._broker, loop, own_name, consumer_log, self._hooks, executors, lambda: self._status.reports()
         )
         self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
         self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)

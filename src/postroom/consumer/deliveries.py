@@ -23,7 +23,7 @@ from .key_order import KeyOrder
 from .log import Log
 from .missed_ticks import MissedTicks
 from .queue_state import QueueState
-from .settlement import OnBuried, Settlement, current_moment
+from .settlement import Hooks, Settlement, current_moment
 from .task_rates import TaskRates
 
 log = logging.getLogger("postroom")
@@ -36,7 +36,7 @@ SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event
 
 class Deliveries:
     """The ``Listener`` of the broker session, which documents the callbacks. ``executors`` is None if workers run in
-    this process. ``report`` answers status requests. ``on_buried`` and ``moment`` are for the ``Settlement``."""
+    this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Deliveries:
         loop: asyncio.AbstractEventLoop,
         name: str,
         log: Log,
-        on_buried: OnBuried,
+        hooks: Hooks,
         executors: Executors | None = None,
         report: Callable[[], list[WorkerReport]] = list,
         moment: Callable[[], Moment] = current_moment,
@@ -53,7 +53,7 @@ class Deliveries:
         self.log = log
         self.in_flight = InFlight()
         self.session = broker.session(loop, self, name)
-        self.settlement = Settlement(self.session, self.in_flight, self.queues, log, on_buried, moment)
+        self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
         self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
         self.connected = True
         self.turns = 0  # grows whenever events arrive, or an ordered one may run
@@ -183,6 +183,8 @@ class Deliveries:
         queue = self.queues[delivery.queue]
         if event.state is InFlightState.SETTLED:
             self.settlement.resume(event)
+        elif event.state is InFlightState.WAITING and h.BURYING in delivery.message.headers:
+            self.settlement.resume_burial(event)
         elif event.state is InFlightState.WAITING:
             returned = (delivery.returns or delivery.message.headers) and queue.declaration.prefork is None
             if not (returned and self._divert_suspect(event, queue)):

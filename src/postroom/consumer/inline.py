@@ -64,7 +64,7 @@ class InlineConsumer:
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self.reports: dict[str, Report] = {}
-        self.deliveries = Deliveries(broker, loop, "in-process", log, self._on_buried, moment=moment)
+        self.deliveries = Deliveries(broker, loop, "in-process", log, self, moment=moment)
         self.settlement = self.deliveries.settlement
         self._log = log
         self._loop = loop
@@ -158,19 +158,31 @@ class InlineConsumer:
         await self.settlement.finish(FINISH_TIMEOUT)
         self._changed.set()
 
-    async def _on_buried(self, event: Delivery, headers: Headers) -> None:
-        if not burial.listeners(event.queue, headers):
-            return
+    async def record(self, event: Delivery, headers: Headers) -> str:
+        """Implements ``Hooks.record``."""
+        errors = await self._call(burial.record, event, headers) if burial.recorders(event.queue, headers) else []
+        return "; ".join(map(repr, errors))
+
+    async def notify(self, event: Delivery, headers: Headers) -> None:
+        """Implements ``Hooks.notify``."""
+        if burial.listeners():
+            await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
+
+    async def _call(
+        self, hooks: Callable[[str, Message], list[BaseException]], event: Delivery, headers: Headers
+    ) -> list[BaseException]:
+        """Calls the hooks on the thread that runs the workers, and returns what they have raised."""
         letter = Message(event.message.id, event.message.body, headers, event.message.published)
-        called: asyncio.Future[None] = self._loop.create_future()
+        called: asyncio.Future[list[BaseException]] = self._loop.create_future()
 
         def call() -> None:
-            self.buried(event, burial.notify(event.queue, letter, self._lifespans))
-            self._loop.call_soon_threadsafe(called.set_result, None)
+            errors = hooks(event.queue, letter)
+            self.buried(event, errors)
+            self._loop.call_soon_threadsafe(called.set_result, errors)
 
         self._calls.append(call)
         self._changed.set()
-        await called
+        return await called
 
     # On the thread that runs the workers
 

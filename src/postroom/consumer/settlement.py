@@ -9,11 +9,12 @@ import math
 import random
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.session import Delivery, Session
+from postroom.errors import PostroomError
 from postroom.executor.protocol import Done, Failed
 from postroom.policy import verdict as policy
 from postroom.policy.blame import REWOUND
@@ -33,14 +34,21 @@ log = logging.getLogger("postroom")
 _HOST: Final = socket.gethostname()
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
-HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the ``on_buried`` hooks
+HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
 }
 
-OnBuried = Callable[[Delivery, Headers], Coroutine[Any, Any, None]]
-"""Runs the ``on_buried`` hooks for an event, given the headers of its dead letter."""
+
+class Hooks(Protocol):
+    """Runs the ``on_buried`` hooks for an event, given the headers of its dead letter."""
+
+    async def record(self, event: Delivery, headers: Headers) -> str:
+        """Runs the hooks that must succeed before the burial. Returns why they have not, or an empty string."""
+
+    async def notify(self, event: Delivery, headers: Headers) -> None:
+        """Runs the application's hooks."""
 
 
 def current_moment() -> Moment:
@@ -57,7 +65,7 @@ class Settlement:
         in_flight: InFlight,
         queues: Mapping[str, QueueState],
         log: Log,
-        on_buried: OnBuried | None = None,
+        hooks: Hooks | None = None,
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
         self._session = session
@@ -65,7 +73,7 @@ class Settlement:
         self._queues = queues
         self._log = log
         self.moment = moment
-        self.on_buried = on_buried
+        self._hooks = hooks
         self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
         # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
         self.tasks = BackgroundTasks()
@@ -230,6 +238,10 @@ class Settlement:
         self._log.verdict(event.delivery, verdict)
         self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
 
+    def resume_burial(self, event: InFlightEvent) -> None:
+        """Buries an event whose burial was postponed, without running it again."""
+        self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
+
     def needs_newer_code(self, event: InFlightEvent, why: str) -> None:
         """Postpones an event that only newer code can read, as if an executor had found that out."""
         self._failed(event, Failed(FailureKind.NEWER, why, "", 0.0, 0.0, queue=event.delivery.queue, places=[]))
@@ -321,14 +333,22 @@ class Settlement:
         """Reschedules or buries the event. If that raises, buries it without its headers. If that raises too, returns
         it to the broker after a delay. No other event is affected."""
         delivery = event.delivery
+        if isinstance(verdict, Bury) and (problem := await self._call_hooks(delivery, verdict.headers)):
+            if event.delivery is delivery:  # otherwise its redelivery is being buried
+                self._postpone_burial(event, verdict, problem)
+            return
         try:
             replaced = await self._replaced(delivery, verdict)
         except Exception as error:
             log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
             reason = f"it could not be put back: {type(error).__name__}: {error}"
-            verdict = policy.buried({}, reason, "", self.moment())
+            was_buried, verdict = isinstance(verdict, Bury), policy.buried({}, reason, "", self.moment())
             self._log.verdict(delivery, verdict)
             try:
+                # The hooks need the event's own headers, which name the flow that waits for it.
+                headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
+                if not was_buried and (problem := await self._call_hooks(delivery, headers)):
+                    raise PostroomError(f"its burial cannot be recorded: {problem}")
                 replaced = await self._replaced(delivery, verdict)
             except Exception:
                 log.exception(
@@ -349,20 +369,35 @@ class Settlement:
     async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
         if isinstance(verdict, Reschedule):
             return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
-        if self.on_buried is not None:
-            await self._call_hooks(self.on_buried(delivery, verdict.headers), delivery)
         return await self._session.bury(delivery, verdict.headers)
 
-    async def _call_hooks(self, call: Coroutine[Any, Any, None], delivery: Delivery) -> None:
-        """Waits for the hooks, for at most 10 s. After that the burial proceeds while they keep running."""
-        hooks, burial = self.tasks.start(call), asyncio.current_task()
+    async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
+        """Records the burial, and returns the problem if that fails. Otherwise it waits for the application's hooks,
+        for at most 10 s. After that the burial proceeds while they keep running."""
+        if self._hooks is None:
+            return ""
+        burial = asyncio.current_task()
         assert burial is not None
-        self._with_hooks |= {hooks, burial}
-        hooks.add_done_callback(self._with_hooks.discard)
-        done, _ = await asyncio.wait({hooks}, timeout=HOOKS_TIMEOUT)
-        self._with_hooks.discard(burial)
+        self._with_hooks.add(burial)
+        try:
+            if problem := await self._hooks.record(delivery, headers):
+                return problem
+            hooks = self.tasks.start(self._hooks.notify(delivery, headers))
+            self._with_hooks.add(hooks)
+            hooks.add_done_callback(self._with_hooks.discard)
+            done, _ = await asyncio.wait({hooks}, timeout=HOOKS_TIMEOUT)
+        finally:
+            self._with_hooks.discard(burial)
         if not done:
             log.warning("%s is buried before on_buried is done, which takes over %g s", name(delivery), HOOKS_TIMEOUT)
+        return ""
+
+    def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
+        """Lets the event wait like a retry, so that it occupies no part of its queue's prefetch."""
+        later = policy.burial_postponed(verdict, self.moment().now)
+        text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
+        log.error(text, name(event.delivery), duration(later.delay), problem)
+        self._carry_out(event, later)
 
     def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
         event.state, event.verdict = InFlightState.SETTLED, verdict

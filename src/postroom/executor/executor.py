@@ -45,6 +45,7 @@ from .protocol import (
     HooksDone,
     QueueDeclaration,
     Ready,
+    RecordBurial,
     Scoreboard,
     Serve,
     Start,
@@ -218,7 +219,7 @@ def declare(start: Start) -> Declared:
         configured.broker,
         configured.secrets,
         [queue.name for queue in registry.queues() if queue.name not in assignments],
-        [name for name in assignments if burial.listeners(name, {})],
+        [name for name in assignments if burial.recorders(name, {})],
         bool(extensions.select(Extension.on_crash)),
         configured.alerts,
         project.packages(),
@@ -226,6 +227,7 @@ def declare(start: Start) -> Declared:
         broker_warning=unused_broker.warning(configured),
         release=configured.release or "",
         history=configured.history_options,
+        has_burial_listeners=bool(burial.listeners()),
     )
 
 
@@ -301,8 +303,11 @@ def _started(
     lifespans = Lifespans(give_up)
     stops.callback(lifespans.stop)
     while not isinstance(message := next(inbox), Stop):
-        if isinstance(message, CallHooks):
-            errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
+        if isinstance(message, RecordBurial | CallHooks):
+            if isinstance(message, RecordBurial):
+                errors = burial.record(message.queue, message.item)
+            else:
+                errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
             channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
             continue
         if isinstance(message, Announce):

@@ -36,7 +36,7 @@ STACKS = signal.SIGUSR1
 """Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
 
 
-PROTOCOL = 11
+PROTOCOL = 12
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -83,8 +83,9 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
 class Declared(Struct, tag=2, array_like=True):
     """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
 
-    An extension wants to know of a new dead letter if its queue is in ``on_buried``, if it has one of
-    ``on_buried_headers``, or, with ``on_crash``, if it has killed its executor. ``fork_obstacle`` says why the
+    A built-in extension must record a new dead letter if its queue is in ``on_buried``, or if it has one of
+    ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
+    ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
     process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. With
     ``announces``, an extension wants every ``Announce``."""
 
@@ -102,6 +103,7 @@ class Declared(Struct, tag=2, array_like=True):
     announces: bool = False
     release: str = ""
     history: HistoryOptions = HistoryOptions()
+    has_burial_listeners: bool = False
 
     def __repr__(self) -> str:
         return masked(Struct.__repr__(structs.replace(self, alerts="***")))
@@ -154,8 +156,16 @@ class Item(Message, array_like=True, gc=False):
     place: int
 
 
+class RecordBurial(Struct, tag=27, array_like=True):
+    """Down, to an executor that serves no queues: call the built-in extensions' ``on_buried`` for this event. It
+    answers HooksDone."""
+
+    queue: str
+    item: Item
+
+
 class CallHooks(Struct, tag=14, array_like=True):
-    """Down, to an executor that serves no queues: call the extensions' ``on_buried`` for this event, and their
+    """Down, to an executor that serves no queues: call the application's ``on_buried`` for this event, and every
     ``on_crash`` if it ``crashed`` its executor. It answers HooksDone."""
 
     queue: str
@@ -260,7 +270,7 @@ class OutboxesDrained(Struct, tag=24, array_like=True):
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
-Down = Start | Serve | Work | Stop | Recall | CallHooks | GetStacks | Fork | Announce | DrainOutboxes
+Down = Start | Serve | Work | Stop | Recall | RecordBurial | CallHooks | GetStacks | Fork | Announce | DrainOutboxes
 Up = (
     Declared
     | StartFailed

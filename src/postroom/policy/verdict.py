@@ -228,6 +228,18 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
     return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
 
 
+def burial_postponed(burial: Bury, now: float) -> Reschedule:
+    """Returns the verdict for an event whose burial could not be recorded. It waits for as long as it has waited so
+    far, but at least 5 seconds and at most 10 minutes."""
+    waited = now - (h.moment(burial.headers, h.DIED) or now)
+    return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(5.0, waited), 600.0))
+
+
+def burial_resumed(headers: Headers) -> Bury:
+    """Returns the verdict for an event that has returned after ``burial_postponed``."""
+    return Bury({name: value for name, value in headers.items() if name != h.BURYING})
+
+
 # Requests
 
 

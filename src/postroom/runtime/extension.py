@@ -167,7 +167,10 @@ class Extension:
         """Learns that an event is buried because it killed its executor, which could not call ``on_failure``."""
 
     def on_buried(self, queue: str, message: Message) -> None:
-        """Learns that an event is about to be stored as a dead letter. It may be called twice for one event."""
+        """Learns that an event is about to be stored as a dead letter. It may be called twice for one event.
+
+        If it fails in a built-in extension, the burial is postponed and tried again. In an installed one, the failure
+        is only logged."""
 
     # In commands
 

@@ -27,6 +27,7 @@ from postroom import (
     current_event,
     current_events,
     lifespan,
+    on_buried,
 )
 
 from . import flows  # noqa: F401 - it declares the flows
@@ -40,6 +41,9 @@ MOST_CRASHES = 30
 running: ContextVar[Began] = ContextVar("running")
 called: ContextVar[bool] = ContextVar("called", default=False)
 
+
+if PLAN.on_buried is not None:
+    on_buried(lambda letter: time.sleep(PLAN.on_buried or 0))
 
 if PLAN.framework == "async-sqlalchemy":
 

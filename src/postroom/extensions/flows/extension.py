@@ -103,6 +103,8 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
             return
         if stored is not None and stored.state is FlowState.CANCELLED:
             store.results.forget_steps(event.id)
-    if h.STEP in event.headers:
+    try:
         key = step_key_in(event)
-        FlowStore(key.queue).fail_item(key, failure)
+    except ValueError:  # the header is absent or malformed, so no flow waits for this event
+        return
+    FlowStore(key.queue).fail_item(key, failure)

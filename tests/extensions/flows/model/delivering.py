@@ -192,11 +192,11 @@ class WatchedConsumer(InlineConsumer):
             if isinstance(outcome, Failed):
                 self.world.journal.note(f"ends with {outcome.kind}: {outcome.error}")
 
-    async def _on_buried(self, event, headers):
+    async def record(self, event, headers):
         for flow in self.world.journal.flows.values():
             if flow.id == event.message.id:
                 flow.deaths.append(time.time())
-        await super()._on_buried(event, headers)
+        return await super().record(event, headers)
 
     def buried(self, event, errors):
         journal = self.world.journal
