@@ -12,7 +12,7 @@ from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import Action, Rewind, template
 from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
-from postroom.extensions.flows.record import NOTIFIED, stored_in, taken_in
+from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results, Row, results_of
@@ -106,7 +106,9 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | N
     has_gone_on = PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
     if since is not None and since != stored.version:
         raise has_gone_on
-    rows = [row for row in store.results.steps_of(flow_id) if not row.item and row.step[0] != ONCE]
+    found = store.results.steps_of(flow_id)
+    begun = [each for row in found if (each := begun_in(row, stored.record.instance))]
+    rows = [*begun, *(row for row in found if not row.item and row.step[0] != ONCE)]
     times = {row.step: row.at for row in rows if stored.record.is_current(row.step)}
     if step not in times:
         raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")

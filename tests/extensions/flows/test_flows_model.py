@@ -133,6 +133,17 @@ def test_regression(name):
     play(*REGRESSIONS[name])
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("added", ["mail", "sms"])
+def test_a_step_keeps_its_key_if_a_deploy_follows_a_crash_at_any_point(added, is_async):
+    program, deploy = (
+        Program((Added(added), Step(behaviour="flaky"), Step()), is_async),
+        Deploy(between_attempts=True),
+    )
+    ticks = play(program, History((deploy,))).ticks
+    play_all([(program, History((deploy, Crash(after)))) for after in range(ticks)])
+
+
 def test_a_flow_compensates_after_a_deploy_has_added_a_step():
     program = Program((Added(), Step(), Try((Wait(),), handler=(Step(),), cancellation=True)))
     played = play(program, History((Deploy(IDLE), Cancel(IDLE))))

@@ -10,8 +10,17 @@ import msgspec
 import pydantic
 import pytest
 
-from postroom import Queue, event_status, flow, list_flows, notify_flow, queue_json_publish
-from tests.extensions.flows.effects import do, effects
+from postroom import (
+    Queue,
+    event_status,
+    flow,
+    idempotency_key,
+    list_flows,
+    notify_flow,
+    queue_json_publish,
+    rewind_flow,
+)
+from tests.extensions.flows.effects import broken, do, effects, requeue
 
 
 @pytest.fixture
@@ -212,3 +221,67 @@ def test_a_wait_that_gets_another_name_keeps_its_timeout(deploy):
 
     status = deploy(lambda run: wait(run, "paid"), lambda run: wait(run, "paid", "cancelled"), pay)
     assert (status.state, effects) == ("done", ["timeout"])
+
+
+def pay(cents):
+    effects.append((cents, idempotency_key()))
+    do("answer")
+
+
+@pytest.fixture
+def deploy_after_failure(postroom):
+    """Like ``deploy``, but the old code fails at the effect ``answer``, and the flow is requeued."""
+
+    def deploy(old, new):
+        code = [old]
+        flow(Queue("shop", int, max_attempts=1))(lambda run, order: code[0](run))
+        broken.add("answer")
+        queue_json_publish("shop", 7, event_id="order")
+        postroom.drain(raises=False)
+        broken.clear()
+        code[0] = new
+        requeue("shop")
+        postroom.drain(raises=False)
+        return event_status("shop", "order")
+
+    return deploy
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        lambda run: run.step(partial(pay, 100)),
+        lambda run: run.options(name="payment").step(pay, 100),
+        lambda run: (run.step(check, 7), run.step(pay, 100)),
+        lambda run: (run.patched("fee") and run.step(pay, 5), run.step(pay, 100)),
+    ],
+    ids=["partial", "named", "added step", "patched"],
+)
+def test_a_step_that_has_begun_keeps_its_key(deploy_after_failure, new):
+    assert deploy_after_failure(lambda run: run.step(pay, 100), new).state == "done"
+    first, second = (each for each in effects if isinstance(each, tuple))
+    assert first == second
+
+
+def test_a_step_that_has_begun_under_a_patch_stays_under_it(deploy_after_failure):
+    def code(run):
+        return run.patched("fee") and run.step(pay, 5)
+
+    assert deploy_after_failure(code, code).state == "done"
+    assert effects == [effects[0], effects[0], "answer"]
+
+
+def test_no_call_takes_the_key_of_a_step_that_has_begun(postroom, deploy_after_failure):
+    status = deploy_after_failure(lambda run: run.step(pay, 100), lambda run: [run.step(pay, n) for n in (5, 100)])
+    assert "FlowChanged" in status.error
+    assert len(effects) == 1
+    rewind_flow("shop", "order", "pay")
+    postroom.drain()
+    paid = [each for each in effects if isinstance(each, tuple)]
+    assert [cents for cents, _ in paid] == [100, 5, 100]
+    assert len({key for _, key in paid}) == 3
+
+
+def test_a_failed_step_that_has_not_asked_for_its_key_may_get_other_arguments(deploy_after_failure):
+    status = deploy_after_failure(lambda run: run.step(do, "answer"), lambda run: run.step(do, "corrected"))
+    assert (status.state, effects) == ("done", ["corrected"])

@@ -25,6 +25,7 @@ from postroom import (
 from postroom.errors import DeclarationError
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results
+from postroom.extensions.results.states import StepState
 from postroom.runtime.runtime import broker, current
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
 
@@ -150,6 +151,18 @@ def test_a_key_survives_a_requeue_but_not_a_rewind(postroom):
     reserve, first, requeued, again, rewound = effects
     assert (reserve, again) == ("reserve", "reserve")
     assert first == requeued != rewound
+
+
+def test_a_requeue_retries_an_item_whose_failure_arrived_again_while_the_flow_was_dying(postroom):
+    flow(Queue("shop", int, max_attempts=1))(lambda run, order: run.each(do, ["pack"]))
+    broken.add("pack")
+    event = queue_json_publish("shop", 7)
+    postroom.drain(raises=False)
+    assert results("shop").add(event, "do", 1, StepState.FAILED, "", b'{"error": "Bury", "text": "late"}')
+    broken.clear()
+    requeue("shop")
+    postroom.drain(raises=False)
+    assert (event_status("shop", event).state, effects) == ("done", ["pack"])
 
 
 def test_a_loop_with_restart_keeps_few_rows_and_loses_no_notification(postroom):

@@ -22,16 +22,17 @@ MAX_THREADS: Final = 1000
 TIME_LIMIT_MARGIN: Final = 1.0
 """Seconds by which the consumer's time limit for an async step follows the step's own."""
 
-_key: ContextVar[str | None] = ContextVar("postroom_idempotency_key", default=None)
+_key: ContextVar[Callable[[], str] | None] = ContextVar("postroom_idempotency_key", default=None)
 
 
 def idempotency_key() -> str:
     """Returns the key of the step that is running here, for services that deduplicate requests. It is the same for
-    every attempt of the step, also after a crash or a requeue, and differs from the key of every other step.
+    every attempt of the step, also after a crash, a requeue or a deploy, and differs from the key of every other
+    step. The first call in a step stores that the step has this key, and waits up to a second for that.
 
     Raises LookupError outside a step."""
     if (key := _key.get()) is not None:
-        return key
+        return key()
     attempt = running.get()
     if attempt is None or h.STEP not in attempt.messages[0].headers:
         raise LookupError("no step of a flow is running here: call idempotency_key() inside the step's function")
@@ -39,8 +40,8 @@ def idempotency_key() -> str:
 
 
 @contextmanager
-def idempotent(key: str) -> Iterator[None]:
-    """Surrounds the call of a step's function."""
+def idempotent(key: Callable[[], str]) -> Iterator[None]:
+    """Surrounds the call of a step's function. ``key`` implements ``idempotency_key``."""
     token, database = _key.set(key), current().database
     try:
         with nullcontext() if database is None else database.around_step():
@@ -50,7 +51,7 @@ def idempotent(key: str) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def idempotent_async(key: str) -> AsyncIterator[None]:
+async def idempotent_async(key: Callable[[], str]) -> AsyncIterator[None]:
     """Surrounds the call of a step's function in an async flow."""
     token, database = _key.set(key), current().database
     try:

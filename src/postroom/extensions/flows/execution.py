@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from hashlib import blake2b
@@ -11,13 +12,14 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec import Struct, structs
 
-from postroom.errors import DeclarationError, StepFailed
+from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 from postroom.publish.publish import MAX_DELAY, headers_of, message_of
 from postroom.queues.signals import EventCancelled, Retry
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.runtime import current
+from postroom.threads import apart
 from postroom.wire import headers as h
 from postroom.wire.codec import BadBody
 from postroom.wire.message import Message, new_id
@@ -39,6 +41,9 @@ from .values import ValueType, encoded
 
 Pause = float | timedelta | datetime
 
+RESERVE_TIMEOUT: Final = 1.0
+"""Seconds for which ``idempotency_key`` waits for its write, which the step's own transaction may be blocking."""
+
 _PAST_FAILURES: Final = frozenset({h.ATTEMPTS, h.CRASHES, h.SUSPECT})
 
 
@@ -54,6 +59,10 @@ class Step(Struct):
     source: Source | None = None
     key: str = ""
     """Its idempotency key."""
+    has_begun: bool = False
+    """Whether an earlier attempt has reserved the key."""
+    uses_key: bool = False
+    """Whether this attempt has called ``idempotency_key``."""
 
 
 class Execution:
@@ -68,6 +77,10 @@ class Execution:
         """Whether the application has reported progress, which the names of steps must not overwrite."""
         self.task: object = None
         """The task of an async flow."""
+        self.function_call: object = None
+        """The coroutine of an async flow's function."""
+        self.is_under_timeout = False
+        """Whether the current operation is inside ``asyncio.timeout``."""
         self._attempt = attempt
         self._history = journal.history
         self._flow = f"flow {definition.queue.name!r}"
@@ -119,6 +132,15 @@ class Execution:
         self._leave = self._leave or LeaveFunction(DeclarationError(f"{self._flow} {what}"))
         raise self._leave
 
+    def _refuse_under_timeout(self, operation: str) -> None:
+        """Call it before an operation that suspends the flow is stored. One that has begun already goes on."""
+        if self.is_under_timeout:
+            self.refuse(
+                f"has awaited {operation!r} inside asyncio.timeout, which would never fire, because the flow is "
+                "suspended meanwhile. Remove it. To limit a wait, pass timeout= to run.wait_for, and to limit a "
+                "parallel step, use run.options(timeout=…)"
+            )
+
     def _open_transactions(self) -> int:
         database = current().database
         return 0 if database is None or self.definition.is_async else database.open_transactions()
@@ -163,14 +185,16 @@ class Execution:
         while row is not None and row.state == StepState.CANCELLED and not self.is_cancelled:
             name, row = self._history.next_step(call)  # since a deploy, the cancellation is raised elsewhere
         self._latest_operation = name
-        return Step(name, call, result_type(function), options, once, row)
+        step = Step(name, call, result_type(function), options, once, row)
+        if row is not None and row.state == StepState.BEGUN:
+            step.row, step.source, step.key, step.has_begun = None, source_in(row.source), row.body.decode(), True
+        return step
 
     def start(self, step: Step) -> None:
-        """Prepares a step that has no checkpoint. It does no I/O unless the flow is cancelled."""
-        record, queue = self.journal.record, self.definition.queue.name
-        unique = f"{queue} {self.journal.id} {record.instance} {record.turn} {step.call.identity}"
-        unique += f" {self._history.occurrence(step.call)}"
-        step.key, step.source = blake2b(unique.encode(), digest_size=16).hexdigest(), step.call.source()
+        """Prepares a step that has no checkpoint. It does no I/O unless it runs ``once`` or the flow is
+        cancelled."""
+        if step.source is None:
+            step.key, step.source = self._new_key(step.call), step.call.source()
         # A transaction that has committed is a finished step, even if its process died before the checkpoint.
         if self._cancels_next_step and not (
             step.once and has_committed(self.definition.using, self._key(step), step.key)
@@ -187,6 +211,42 @@ class Execution:
         if not self.reports_progress:
             self._attempt.events[0].progress(text=step.name)
             self.reports_progress = False  # our own report has just set it
+        if step.once:  # its transaction stores the result under the key
+            self._reserve_key(step)
+
+    def _new_key(self, call: StepCall) -> str:
+        """Returns the idempotency key of a call that has not reserved one. The formula must never change, because
+        earlier versions have handed out keys without reserving them."""
+        record, queue = self.journal.record, self.definition.queue.name
+        unique = f"{queue} {self.journal.id} {record.instance} {record.turn} {call.identity}"
+        number = self._history.occurrence(call)
+        while (key := blake2b(f"{unique} {number}".encode(), digest_size=16).hexdigest()) in self._history.keys:
+            number += 1
+        return key
+
+    def use_key(self, step: Step) -> str:
+        """Implements ``idempotency_key``. Another thread reserves the key, so that the write is no part of a
+        transaction that the step has opened. If that takes too long, ``fail`` makes up for it."""
+        if not (step.uses_key or step.has_begun or step.once):
+            with suppress(TimeoutError):
+                apart(partial(self._reserve_key, step), "postroom-key", RESERVE_TIMEOUT)
+        step.uses_key = True
+        return step.key
+
+    def _reserve_key(self, step: Step) -> None:
+        assert step.source is not None
+        if not step.has_begun:
+            self.journal.reserve_key(step.key, step.name, step.source.text())
+
+    def _keep_key_if_used(self, step: Step, error: BaseException) -> None:
+        """Leaves the key of a failed attempt reserved if it may have had an effect. Otherwise a deploy is free to
+        correct the step's arguments."""
+        if step.uses_key:
+            self._reserve_key(step)
+        elif step.once and not step.has_begun and isinstance(error, Exception):  # after a time limit, it may commit
+            with suppress(PostroomError):  # it is unknown whether the transaction has committed
+                if not has_committed(self.definition.using, self._key(step), step.key):
+                    self.journal.release_key(step.key)
 
     def encode(self, step: Step, value: Any) -> Encoded:
         """Returns a step's result as it is stored. A result that does not fit fails the flow at once."""
@@ -223,6 +283,7 @@ class Execution:
         self._attempt.restart_time_limit()
         if self._leave is not None:
             raise self._leave
+        self._keep_key_if_used(step, error)
         attempt, queue = self._attempt.events[0].attempt, self.definition.queue
         if isinstance(error, DeclarationError):
             raise error
@@ -268,6 +329,7 @@ class Execution:
         self._latest_operation = name
         events = None
         if row is None:
+            self._refuse_under_timeout(name)
             events = items.events(self._attempt)  # a payload that does not fit is refused before anything is stored
             source = call.source(new_id(), items.queue.name if items.are_flows else "")
             row = journal.checkpoint(name, StepState.RESERVED, source.text(), msgspec.json.encode(count))
@@ -300,6 +362,7 @@ class Execution:
         name, row = self._history.next_named("sleep")
         self._latest_operation = name
         if row is None:
+            self._refuse_under_timeout(name)
             self._history.refuse_renamed()
             row = self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(self._end_of(pause)))
         until = msgspec.json.decode(row.body, type=float)
@@ -327,6 +390,7 @@ class Execution:
                 row = self._take(name, row, Taken(first.step[1:], first.item, until))
             else:
                 if row is None:
+                    self._refuse_under_timeout(name)
                     self._history.refuse_renamed()
                     self.journal.checkpoint(name, StepState.STARTED, "", msgspec.json.encode(until))
                 self._check_cancelled(name)

@@ -6,20 +6,24 @@ deploy can add a step anywhere. Where a change could make a finished step run ag
 
 The times of the checkpoints put them in the order of the function. So a step that a deploy has inserted gets a time
 just after that of the checkpoint before it.
+
+A step that has reserved its idempotency key, and has no checkpoint yet, is matched as if it had one. So the same call
+gets the key again, and a call that could be mistaken for it is refused.
 """
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import Final, NoReturn
 
 from postroom.errors import FlowChanged
 from postroom.extensions.results.results import Row
+from postroom.extensions.results.states import StepState
 
 from .fingerprint import details_in, source_in
 from .functions import exists
-from .record import NOTIFIED, WAIT, taken_in
+from .record import BEGUN, NOTIFIED, WAIT, begun_in, taken_in
 from .step_call import Likeness, StepCall
 
 ONCE: Final = "!"
@@ -35,7 +39,7 @@ _USE_PATCHED: Final = "Undo the change, or put it under run.patched, and requeue
 class History:
     """The rows of one turn of a flow. ``label`` names the flow in errors."""
 
-    def __init__(self, label: str, rows: Iterable[Row], turn: int) -> None:
+    def __init__(self, label: str, rows: Sequence[Row], turn: int, instance: str) -> None:
         self._label = label
         self._suffix = f"@{turn}" if turn else ""
         self.rows: dict[tuple[str, int], Row] = {}
@@ -52,7 +56,11 @@ class History:
         self._named: set[str] = set()
         self._replayed: dict[tuple[str, str], Row] = {}  # by identity and digest
         self._has_checked_functions = False
-        for row in sorted(rows, key=lambda row: (row.item, row.at)):
+        self.keys = {row.step.removeprefix(BEGUN) for row in rows if row.state == StepState.BEGUN}
+        """The idempotency keys that are reserved."""
+        names = {row.step for row in rows}
+        begun = {each.step: each for row in rows if (each := begun_in(row, instance)) and each.step not in names}
+        for row in sorted([*rows, *begun.values()], key=lambda row: (row.item, row.at)):
             if row.step.startswith(NOTIFIED):
                 self.notifications[row.step.removeprefix(NOTIFIED)].append(row)
             elif row.step.startswith(ONCE):
@@ -108,6 +116,11 @@ class History:
         return (base if number == 1 else f"{base}#{number}") + self._suffix
 
     def _refuse(self, row: Row, why: str) -> NoReturn:
+        if row.state == StepState.BEGUN:
+            why += (
+                ". The step has not finished, but may have had its effect. To run it with a new idempotency key, "
+                f"rewind the flow to {row.step!r}"
+            )
         raise FlowChanged(f"{self._label} cannot go on: step {row.step!r} {why}")
 
     # Sleeps, waits and patches
@@ -209,5 +222,5 @@ class History:
         self._has_checked_functions = True
 
     def occurrence(self, call: StepCall) -> int:
-        """Returns how many checkpoints a call's function has. It stays the same until the call has one too."""
+        """Returns how many checkpoints and begun steps a call's function has."""
         return self._by_identity[call.identity]

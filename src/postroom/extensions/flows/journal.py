@@ -20,9 +20,9 @@ from postroom.wire.message import Message, new_id
 from . import exactly_once, waits
 from .definition import Definition
 from .failure import CANCELLED
-from .history import ONCE, History
+from .history import INSERTED_SPACING, ONCE, History
 from .machine import Action, Amends, Delivered, Restarts, Returns, Suspends, holds
-from .record import NOTIFIED, Record, Stored, Suspension
+from .record import BEGUN, NOTIFIED, Begun, Record, Stored, Suspension
 from .step_key import StepKey, step_key_in
 from .store import FlowStore
 
@@ -69,7 +69,8 @@ class Journal:
         self._results = self.store.results
         self._lease = new_id()
         self._unwritten: list[str] = []
-        self._stored = self._claim()
+        before = self.store.load(self.id)
+        self._stored = self._claim(before)
         if self.record.forget:
             # If this delivery stalls here, it must not delete what a later one has stored under the same names.
             latest = self._results.latest_change(self.id)
@@ -79,17 +80,18 @@ class Journal:
         # The rows are read after the claim, because a result that arrived before it has woken nobody.
         label = f"flow {definition.queue.name!r} {self.id}"
         rows = self._results.steps_of(self.id)
-        self.history = History(label, rows, self.record.turn)
+        self.history = History(label, rows, self.record.turn, self.record.instance)
         if rows or self.record.instance != self._lease:  # otherwise this delivery has just begun the flow
             # Another delivery may have taken the flow over, and ended or restarted it before the rows were read.
             self.refresh()
+        if before is not None and before.state is FlowState.DEAD:
+            self._forget_late_failures()
 
     @property
     def record(self) -> Record:
         return self._stored.record
 
-    def _claim(self) -> Stored:
-        before = self.store.load(self.id)
+    def _claim(self, before: Stored | None) -> Stored:
         arrived = Delivered(self.store.queue, self.event, self._lease)
         stored, action = self.store.apply(self.id, before, arrived)
         if action is Action.POSTPONE and time.time() - self._results.latest_change(self.id) >= STALL_TIMEOUT:
@@ -108,6 +110,45 @@ class Journal:
         if before is not None and before.state is FlowState.WAITING and not before.record.can_resume:
             waits.sample(self._results.table, self.store.queue, before.record.step, stored.version - before.version)
         return stored
+
+    def _forget_late_failures(self) -> None:
+        """Deletes the failures of items that were stored between ``forget_failure`` and the burial of the flow, which
+        would otherwise die again without having tried them."""
+        rows = self.history.rows
+        last = max((row for row in rows.values() if not row.item), key=lambda row: row.at, default=None)
+        if last is not None and last.state == StepState.RESERVED:
+            self._results.forget_failed_items(self.id, last.step)
+            for key in [key for key, row in rows.items() if row.step == last.step and row.state == StepState.FAILED]:
+                del rows[key]
+
+    # Idempotency keys
+
+    def reserve_key(self, key: str, name: str, source: str) -> None:
+        """Stores which call has this idempotency key. Another thread may call it while the step runs."""
+        body, at = msgspec.json.encode(Begun(name, self.record.instance)), self.history.next_time()
+        for patch in tuple(self._unwritten):  # without them, a replay would find that the flow had passed the patch
+            self._add_beside(Row(patch, 0, StepState.DONE, "", b"true", at))
+            at += INSERTED_SPACING
+        self.history.keys.add(key)
+        self._add_beside(Row(BEGUN + key, 0, StepState.BEGUN, source, body, at))
+
+    def _add_beside(self, row: Row) -> None:
+        """Stores a row unless it exists. It is fenced like a checkpoint, but changes nothing in this object."""
+        stored: Stored | None = self._stored
+        while stored is not None and holds(stored, self._lease):
+            if self._results.add_step(self.id, stored.version, row):
+                return
+            stored = self.store.load(self.id)
+            if (found := self._results.one(self.id, row.step)) is not None:
+                if found.source == row.source:
+                    return
+                break
+        self._lose(stored)
+
+    def release_key(self, key: str) -> None:
+        """Deletes the reservation of a key that has not been used."""
+        self.refresh()
+        self._results.forget_named(self.id, [BEGUN + key])
 
     # Checkpoints
 
@@ -209,7 +250,8 @@ class Journal:
         if self._continue(Restarts(self._lease, event, taken)) is Action.REPORT:
             self._conclude(self._stored)
         # Nothing reads these rows any more. If this process dies now, the next restart deletes them.
-        self._results.forget_named(self.id, sorted(self.history.obsolete | {step for step, _ in self.history.rows}))
+        names = self.history.obsolete | {step for step, _ in self.history.rows}
+        self._results.forget_named(self.id, sorted(names | {BEGUN + key for key in self.history.keys}))
         for step, item in {row.step: row.item for row in sorted(old, key=lambda row: row.item)}.items():
             assert step.startswith(NOTIFIED)
             self._results.forget_items(self.id, step, item)

@@ -12,6 +12,9 @@ from postroom.wire.message import Message
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""
 
+BEGUN: Final = "!!"
+"""The prefix of the row that reserves an idempotency key, which follows it. Earlier versions ignore these rows."""
+
 WAIT: Final = "wait_for "
 """The prefix of the checkpoint of a wait."""
 
@@ -38,6 +41,13 @@ class Taken(Struct, frozen=True):
     name: str
     item: int
     until: float | None
+
+
+class Begun(Struct, frozen=True):
+    """The step for which an idempotency key is reserved. It is void once the flow has another ``instance``."""
+
+    step: str
+    instance: str
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
@@ -116,6 +126,14 @@ def stored_in(row: Row) -> Stored:
         case _:
             record = Record()
     return Stored(state, row.source, record, version=row.at)
+
+
+def begun_in(row: Row, instance: str) -> Row | None:
+    """Returns what stands in for the checkpoint of a step, if this row reserves the step's idempotency key for this
+    instance of the flow. It has the name of the step, and the key as its body."""
+    if row.state != StepState.BEGUN or (begun := msgspec.json.decode(row.body, type=Begun)).instance != instance:
+        return None
+    return Row(begun.step, 0, row.state, row.source, row.step.removeprefix(BEGUN).encode(), row.at)
 
 
 def taken_in(row: Row) -> Taken | None:

@@ -18,6 +18,7 @@ from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
 from .failure import FAILURES
 from .functions import is_async
+from .timeouts import is_under_timeout
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -114,7 +115,7 @@ class Run(_Operations):
                 execution.start(step)
                 act = partial(function, *args, **kwargs)
                 try:
-                    with idempotent(step.key):
+                    with idempotent(partial(execution.use_key, step)):
                         result = execution.run_once(step, act) if once else execution.encode(step, act())
                 except FAILURES as error:
                     execution.fail(step, error)
@@ -198,7 +199,7 @@ class AsyncRun(_Operations):
         if asyncio.current_task() is not self._execution.task:
             self._execution.refuse(
                 "has awaited `run` in another task, as asyncio.gather does, and such a flow cannot be replayed. "
-                "To run steps at the same time, await run.all or run.each"
+                "To run steps at the same time, await run.all or run.each. To limit a wait, pass timeout= to it"
             )
         return self._execution
 
@@ -230,7 +231,7 @@ class AsyncRun(_Operations):
         with execution:
             step = execution.find_step(function, args, kwargs, self._options, once)
             if step.row is None:
-                await self._unless_cancelled(partial(execution.start, step))
+                await (call_in_thread if once else self._unless_cancelled)(partial(execution.start, step))
                 try:
                     result = await self._call(step, partial(function, *args, **kwargs), once)
                 except FAILURES as error:
@@ -254,11 +255,13 @@ class AsyncRun(_Operations):
             # A lambda, or an async function behind a decorator, returns what is to be awaited.
             return execution.encode(step, await value if inspect.isawaitable(value) else value)
 
-        async with idempotent_async(step.key):
+        async with idempotent_async(partial(execution.use_key, step)):
             return await call_step(current_attempt(), call, self._options.timeout or execution.definition.timeout)
 
     async def _blocking(self, act: Callable[..., T], *arguments: Any) -> T:
-        with self._guarded():
+        execution = self._guarded()
+        with execution:
+            execution.is_under_timeout = await is_under_timeout(execution.function_call)
             return await call_in_thread(partial(act, *arguments))
 
     @overload

@@ -206,7 +206,7 @@ def run_call(definition: Definition, attempt: Attempt, call: Call) -> Finished |
     """Calls the function of a parallel step. Returns its result, or its failure if it has no attempts left."""
     try:
         function, act = _prepare(attempt, call)
-        with idempotent(attempt.messages[0].id):
+        with idempotent(lambda: attempt.messages[0].id):
             if is_async(function):  # the flow has been async, and a deploy has changed that
                 raise DeclarationError(f"{call.function} is async, so it can only be a step of an async flow")
             if call.once:
@@ -221,7 +221,7 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
     try:
         function, act = _prepare(attempt, call)
         limit = call.timeout or definition.timeout
-        async with idempotent_async(attempt.messages[0].id):
+        async with idempotent_async(lambda: attempt.messages[0].id):
             if call.once:
                 once = partial(_once, definition, attempt, function)
                 return Finished(*await call_step(attempt, partial(in_async_transaction, once, act), limit))

@@ -46,7 +46,8 @@ async def run_async_flow(definition: Definition, function: Callable[[AsyncRun], 
         execution = _begin(definition, attempt, await call_in_thread(partial(Journal, definition, attempt)))
         execution.task = asyncio.current_task()
         try:
-            returned = await function(AsyncRun(execution))
+            execution.function_call = call = function(AsyncRun(execution))
+            returned = await call
         except BaseException as raised:  # noqa: BLE001 - ``conclude`` raises it again
             error = raised
         if execution.has_left:

@@ -59,6 +59,9 @@ class StepState(IntEnum):
     """The items of a parallel step have yet to be published. ``body`` is their number."""
     CANCELLED = 8
     """The step has not run, because the flow was cancelled."""
+    BEGUN = 9
+    """The step may have used its idempotency key. This row is beside its checkpoint, and ``body`` is a
+    ``flows.record.Begun``."""
 
 
 class ResultState(IntEnum):

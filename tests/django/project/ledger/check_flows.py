@@ -9,7 +9,7 @@ import pytest
 from django.conf import settings
 from django.db import connection, transaction
 
-from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
+from postroom import Queue, Run, cancel_event, event_status, flow, idempotency_key, notify_flow, queue_json_publish
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
@@ -181,3 +181,48 @@ def test_what_the_first_release_has_committed_does_not_run_again(postroom: Room)
     assert entries() == [8]
     assert results("released").one("order-7").body == b"[7,8]"
     assert left_over() == 0
+
+
+def test_a_key_stays_reserved_although_the_transaction_of_its_step_is_rolled_back(
+    postroom: Room, own_queues: None
+) -> None:
+    keys: list[str] = []
+
+    def pay(cents: int) -> None:
+        with transaction.atomic():
+            keys.append(idempotency_key())
+            raise ConnectionError
+
+    @flow(Queue("payments", int, max_attempts=2))
+    def sell(run: Run, order: int) -> None:
+        run.step(pay, 5 if keys else 100)
+
+    event = queue_json_publish("payments", 7)
+    postroom.drain(raises=False)
+    assert "FlowChanged" in str(event_status("payments", event).error)
+    assert len(keys) == 1
+
+
+@pytest.mark.parametrize(("commits", "state", "booked"), [(True, "dead", [100]), (False, "done", [5, 100])])
+def test_a_call_that_is_added_before_an_unfinished_once_never_gets_its_result(
+    postroom: Room, own_queues: None, commits: bool, state: str, booked: list[int]
+) -> None:
+    deployed: list[bool] = []
+
+    def fail() -> None:
+        raise ConnectionError
+
+    def enter(number: int) -> None:
+        Entry.objects.create(number=number)
+        if not deployed:
+            deployed.append(True)
+            transaction.on_commit(fail) if commits else fail()
+
+    @flow(Queue("entries", int, max_attempts=2))
+    def sell(run: Run, order: int) -> None:
+        for number in (5, 100) if deployed else (100,):
+            run.once(enter, number)
+
+    event = queue_json_publish("entries", 7)
+    postroom.drain(raises=False)
+    assert (event_status("entries", event).state, entries()) == (state, booked)

@@ -141,7 +141,6 @@ class Function:
                 return self.step(node.function, ORDER)
             case Added():
                 self.journal.added.add(where)
-                self.flow.has_shifted_calls |= node.function == "mail"
                 return self.step(node.function, ORDER + (node.function == "mail"))
             case Nested():
                 return run.step(self.nested_async if self.flow.program.is_async else self.nested)

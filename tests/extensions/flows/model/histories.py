@@ -64,7 +64,10 @@ class Requeue(Incident):
 
 
 class Deploy(Incident):
-    """Attempts that start from now on have the added steps."""
+    """Attempts that start from now on have the added steps. With ``between_attempts``, the deploy waits until the
+    next step starts, so that only a further attempt of that step has the new code."""
+
+    between_attempts: bool = False
 
 
 class Stop(Incident):

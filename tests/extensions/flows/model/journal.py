@@ -63,8 +63,6 @@ class Flow:
     cancelled: float | None = None
     perhaps_cancelled: bool = False
     compensates: bool = False
-    has_shifted_calls: bool = False
-    """A deploy has added a call of a function that the flow calls elsewhere too."""
     deaths: list = field(default_factory=list)
     done: bool = False
     result: object = None
@@ -99,6 +97,7 @@ class Journal:
         self.repaired = False
         self.added = set()
         """The steps that a deploy has added. They run even in a cancelled flow, on its way to where it waited."""
+        self.steps_started = 0
         self.faults = 0
         self.crashes = 0
         self._unstored = {}
@@ -120,6 +119,7 @@ class Journal:
         earlier = self.executions[where]
         earlier.append(execution)
         number = len(earlier)
+        self.steps_started += 1
         self.tick()
         behaviour = execution.error = self.behaviours.get(where, "works")
         if behaviour == "drops":
@@ -149,8 +149,7 @@ class Journal:
             retried = other.error in ("flaky", "failing") or (other.error and (requeued or self.faults))
             self.require(lost or retried, f"the step {where} runs twice without a cause")
         flow = self.flows[where.rpartition("/")[0]]
-        # A key counts the calls of its function, so a call that is added before an unfinished one takes its key.
-        if execution.key is not None and not flow.has_shifted_calls:
+        if execution.key is not None:
             self.require(all(each.key == execution.key for each in earlier), f"the key of {where} changes")
             others = (each for at, its in self.executions.items() if at != where for each in its)
             self.require(all(each.key != execution.key for each in others), f"{where} has the key of another step")

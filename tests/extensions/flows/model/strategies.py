@@ -87,7 +87,7 @@ class Drawer:
             return Step(self.one(self.favourite, other), self.behaviour(drops=1))
         if kind is Added:
             return Added(
-                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
+                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail", "mail")),
                 self.new(False, False, True),
             )
         if kind is Wait:
@@ -108,7 +108,9 @@ class Drawer:
 
     def behaviour(self, drops=0):
         broken = 10 if Requeue in self.incidents else 1
-        return self.weighted({"works": 19, "silent": 5, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
+        flaky = 12 if self.incidents.get(Deploy, 0) > 1 else 4
+        others = {"works": 19, "silent": 5, "failing": 2}
+        return self.weighted(others | {"flaky": flaky, "broken": broken, "drops": drops})
 
     def history(self):
         incidents = self.several(self.incident, 1, MAX_INCIDENTS)
@@ -129,6 +131,8 @@ class Drawer:
             return Cancel(after, self.one(0, 0, 1, 2))
         if kind is Requeue:
             return Requeue(after, self.one(0, 1, 2), self.one(True, False))
+        if kind is Deploy and self.one(False, True):
+            return Deploy(self.one(0, after), between_attempts=True)
         return kind(after)
 
     def several(self, draw_one, least, most):

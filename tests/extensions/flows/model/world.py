@@ -128,6 +128,7 @@ class World:
         self.turn_over = Waiters()
         self.started = 0
         self.deployed = False
+        self.deploy_after = None
         self.late = None
         self.notified = 0
 
@@ -247,6 +248,7 @@ class World:
     def start(self, act, offer=None):
         """Returns a new task, which must be resumed at once."""
         self.started += 1
+        self.deployed |= self.deploy_after is not None and self.journal.steps_started > self.deploy_after
         task = Task(Actor(f"#{self.started}", time.time(), self.deployed), offer)
         task.process = Process(self.kernel, task.actor.name, act, None, current().process.environment)
         task.process.on_exit.append(self.turn_over.wake)
@@ -394,6 +396,8 @@ class World:
                 letter = letters[incident.letter % len(letters)]
                 if self.journal.faults or not self.is_queued_again(letter):
                     self.requeue(letter.id, incident.repair)
+            case Deploy(between_attempts=True) if self.deploy_after is None:
+                self.deploy_after = self.journal.steps_started
             case Deploy():
                 self.deployed = True
             case Late():

@@ -1,0 +1,33 @@
+"""Detects an ``asyncio.timeout`` in an async flow. Suspending the flow unwinds the block, so it would never fire."""
+
+import gc
+from types import CoroutineType, MethodType
+
+
+async def is_under_timeout(coroutine: object) -> bool:
+    """Returns whether a coroutine of the current task, or one that it awaits, is inside ``async with
+    asyncio.timeout(…)``. It does not see a timeout that an exit stack or another context manager has entered."""
+    import asyncio
+
+    # A coroutine shows what it refers to only while it is suspended.
+    found: list[bool] = []
+    asyncio.get_running_loop().call_soon(lambda: found.append(_has_timeout(coroutine)))
+    while not found:
+        await asyncio.sleep(0)
+    return found[0]
+
+
+def _has_timeout(coroutine: object) -> bool:
+    """Looks for the ``__aexit__`` that an ``async with`` holds until its block ends."""
+    import asyncio
+
+    leave = asyncio.Timeout.__aexit__
+    while isinstance(coroutine, CoroutineType):
+        held = gc.get_referents(coroutine)
+        timeouts = [each.__self__ for each in held if type(each) is MethodType and each.__func__ is leave]
+        if any(each is leave for each in held):  # since Python 3.14, the function and its object are held separately
+            timeouts = held
+        if any(type(each) is asyncio.Timeout and each.when() is not None for each in timeouts):
+            return True
+        coroutine = coroutine.cr_await
+    return False

@@ -1,0 +1,42 @@
+"""``asyncio.timeout`` in an async flow."""
+
+import asyncio
+
+import pytest
+
+from postroom import event_status, flow, queue_json_publish
+from tests.extensions.flows.effects import do, effects, result_of
+
+
+async def limited(awaitable):
+    async with asyncio.timeout(30):
+        return await awaitable
+
+
+@pytest.mark.parametrize("limit", [limited, lambda awaitable: asyncio.wait_for(awaitable, 30)])
+@pytest.mark.parametrize(
+    "operation", [lambda run: run.wait_for("paid"), lambda run: run.sleep(60), lambda run: run.each(do, ["item"])]
+)
+def test_it_is_refused_where_the_flow_would_be_suspended(postroom, operation, limit):
+    @flow("shop")
+    async def sell(run):
+        await limit(operation(run))
+
+    event = queue_json_publish("shop", None)
+    postroom.drain(raises=False)
+    status = event_status("shop", event)
+    assert (status.state, effects) == ("dead", [])
+    assert "pass timeout= to" in status.error
+
+
+def test_one_that_has_ended_or_has_no_deadline_is_allowed(postroom):
+    @flow("shop")
+    async def sell(run):
+        async with asyncio.timeout(30) as timeout:
+            await run.step(do, "step")
+        await run.sleep(60)
+        async with asyncio.timeout(None):
+            await run.sleep(60)
+        return timeout.expired()
+
+    assert result_of(postroom, "shop") is False
