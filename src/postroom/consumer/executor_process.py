@@ -28,6 +28,7 @@ from postroom.executor.protocol import (
     Fork,
     Forked,
     Frames,
+    Interrupted,
     Item,
     OutboxesDrained,
     QueueDeclaration,
@@ -267,6 +268,8 @@ class ExecutorProcess:
         reason = busy.limit if busy.event.cancelled is None else None
         self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
         self.signal(SOFT_LIMIT)
+        if not self.stopping:  # it would not read the message
+            self.send(Interrupted())
 
     def noted(self, stacks: dict[int, str]) -> None:
         """Stores the stacks that the executor has reported."""

@@ -3,7 +3,8 @@
 On each thread that runs code of an event, a connection that is broken or older than CONN_MAX_AGE is closed before and
 afterwards, an open transaction is rolled back, and Django's wrapper is restored (``wrapper_state``). If a transaction
 is open before the event, it belongs to a test and its connection stays as it is. With the default of CONN_MAX_AGE,
-``idle_connections`` keeps what Django closes for a later event."""
+``idle_connections`` keeps what Django closes for a later event. ``runtime.statements`` watches the connections
+meanwhile, so that it can cancel their statements."""
 
 import asyncio
 import logging
@@ -12,8 +13,9 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from asgiref.local import Local
@@ -25,7 +27,7 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.queues.middleware import ConsumeMiddleware
-from postroom.queues.signals import EventCancelled, TimeLimitReached
+from postroom.runtime import drivers, statements
 from postroom.runtime.extension import Handler
 from postroom.wire.event import Event
 
@@ -35,7 +37,6 @@ from .wrapper_state import WrapperState
 log = logging.getLogger("postroom")
 
 _IDLE: Final = 0  # libpq's PQTRANS_IDLE
-_RUNS_A_STATEMENT: Final = 1  # libpq's PQTRANS_ACTIVE
 _IN_TRANSACTION: Final = 1  # MySQL's SERVER_STATUS_IN_TRANS
 
 
@@ -56,27 +57,30 @@ class FreshConnections(ConsumeMiddleware):
     def around_burial(self) -> AbstractContextManager[object]:
         return contextmanager(with_fresh_connections)("", ())
 
-    @contextmanager
-    def around_thread(self) -> Iterator[None]:
+    def around_thread(self) -> AbstractContextManager[object]:
+        return _around_call(statements.call_on_thread())
+
+
+@contextmanager
+def _around_call(call: AbstractContextManager[None]) -> Iterator[None]:
+    with call:
         yield from _on_this_thread()
 
 
 def _when_connected(connection: Any, **kwargs: Any) -> None:
-    if connection.vendor == "postgresql" and _cancel_if_interrupted not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _cancel_if_interrupted)
+    if connection.vendor in ("postgresql", "mysql") and _after_cancellation not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _after_cancellation)
+    # A wrapper that is not the thread's, such as a copy, is not cleaned up with the event either.
+    if (use := _unfinished.latest) is not None and any(each is connection for each in _wrappers()):
+        use.add(connection)
 
 
-def _cancel_if_interrupted(execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
-    """Cancels the running statement when its worker is interrupted. PostgreSQL would go on with it, and keep its
-    locks, even after the connection is closed. This is one of Django's ``execute_wrappers``."""
-    try:
-        return execute(sql, params, many, context)
-    except (TimeLimitReached, EventCancelled):
-        database = context["connection"]
-        if database.connection is not None and database.connection.info.transaction_status == _RUNS_A_STATEMENT:
-            with suppress(database.Database.Error):
-                database.connection.cancel()
-        raise
+def _after_cancellation(execute: Callable[..., Any], sql: object, params: object, many: bool, context: Any) -> Any:
+    """Holds a statement back while the previous one is being cancelled. This is one of Django's
+    ``execute_wrappers``."""
+    if (use := _unfinished.latest) is not None and use.watch is not None:
+        use.watch.wait()
+    return execute(sql, params, many, context)
 
 
 def keep_caches() -> None:
@@ -120,6 +124,7 @@ class _Unfinished(threading.local):
 
     def __init__(self) -> None:
         self.uses: dict[_Use, weakref.ref[Any]] = {}
+        self.latest: _Use | None = None
 
 
 _unfinished = _Unfinished()
@@ -165,29 +170,56 @@ _idle: list[ThreadPoolExecutor] = []
 
 class _EventThread:
     """Runs one event's calls of ``sync_to_async`` on a thread that no other event uses meanwhile. By default all
-    tasks share one thread, and so one connection. A task that outlives the event gets another thread."""
+    tasks share one thread, and so one connection. A task that outlives the event gets another thread, and so does
+    the event if it no longer waits for a call that is still running."""
 
     def __init__(self) -> None:
         self._taken: tuple[ThreadPoolExecutor, Future[_Use]] | None = None
         self._late: dict[asyncio.Task[Any], _EventThread] | None = None
+        self._calls: list[tuple[Future[Any], asyncio.Task[Any] | None]] = []  # with the tasks that have made them
 
-    def take(self) -> Executor:
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
         if self._late is not None:
-            return _of_late_task(self._late).take()
+            return _of_late_task(self._late).submit(function)
+        task = asyncio.current_task()
+        while self._calls and self._calls[0][0].done():  # the thread runs them in order
+            del self._calls[:1]
+        for call, its in self._calls[:1]:
+            # A task awaits its call. If it has ended, or makes the next one, it was cancelled while it waited.
+            if call.running() and its is not None and (its is task or its.done()):
+                self._release(succeeded=False)
         if self._taken is None:
             try:
                 thread = _idle.pop()
             except IndexError:
                 thread = ThreadPoolExecutor(1)
             self._taken = thread, thread.submit(_Use)
-        return self._taken[0]
+        thread, use = self._taken
+        call = thread.submit(_call, use, statements.call_on_thread(), function)
+        self._calls.append((call, task))
+        return call
 
     def end(self, succeeded: bool) -> None:
         self._late = {}
         if self._taken is not None:
-            thread, use = self._taken
-            thread.submit(lambda: use.result().end(succeeded))  # it runs calls in order, so nobody has to wait
-            _idle.append(thread)
+            self._release(succeeded)
+
+    def _release(self, succeeded: bool) -> None:
+        """Lets the thread clean up after its last call. Nobody waits for that."""
+        assert self._taken is not None
+        (thread, use), calls = self._taken, self._calls
+        self._taken, self._calls = None, []
+        cleaned = thread.submit(lambda: use.result().end(succeeded))
+        if all(call.done() for call, _ in calls):
+            _idle.append(thread)  # at once, or the next event would start another thread with another connection
+        else:
+            cleaned.add_done_callback(lambda _: _idle.append(thread))
+
+
+def _call(use: "Future[_Use]", call: AbstractContextManager[None], function: Callable[[], Any]) -> Any:
+    with call:
+        use.result().change_scope()
+        return function()
 
 
 def _of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
@@ -206,7 +238,7 @@ class _OnEventThread(Executor):
     """Passes each call of ``sync_to_async`` to the thread of the event that makes it."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
-        return _event_thread.get().take().submit(function, *arguments, **keywords)
+        return _event_thread.get().submit(partial(function, *arguments, **keywords))
 
 
 _IN_AN_EVENT: Final = ThreadSensitiveContext()
@@ -219,6 +251,9 @@ class _Use:
     def __init__(self) -> None:
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
+        self._databases: dict[str, Any] = {}
+        self.watch: statements.Watch | None = None  # it begins with the first connection
+        _unfinished.latest = self
         for each in _wrappers():
             if each.in_atomic_block:
                 self._held.add(each.alias)
@@ -229,12 +264,61 @@ class _Use:
                 each.errors_occurred |= _has_unread_input(each)  # Django then checks whether it works
                 close_or_warn(each.alias, each.close_if_unusable_or_obsolete)
             self._states[each.alias] = WrapperState(each)
+            if each.connection is not None:
+                self.add(each)
+
+    def add(self, database: Any) -> None:
+        """Watches a wrapper that has a connection."""
+        if database.alias in self._held:
+            return
+        self._databases[database.alias] = database
+        self.watch = self.watch or statements.Watch(self._connections)
+        # A connection that Django does not keep would pay for this with each event. See ``idle_connections``.
+        is_kept = database.settings_dict["CONN_MAX_AGE"] != 0 or database.settings_dict["OPTIONS"].get("pool")
+        driver = database.connection
+        if is_kept and database.vendor == "postgresql" and driver is not None and driver not in _checking_client:
+            _checking_client.add(driver)
+            if drivers.PostgreSQL(driver).is_idle:
+                drivers.check_client(driver, driver.info.backend_pid)
+
+    def change_scope(self) -> None:
+        """Passes the connections on to the current scope."""
+        if self.watch is not None:
+            self._end_watch()
+            self.watch = statements.Watch(self._connections)
 
     def end(self, succeeded: bool) -> None:
+        self._end_watch()
         for each in _wrappers():
             if each.alias not in self._held:
                 _clean(each, self._states.get(each.alias), succeeded)
-        _unfinished.uses.pop(self, None)
+        (uses := _unfinished.uses).pop(self, None)
+        _unfinished.latest = next(reversed(uses)) if uses else None
+
+    def _end_watch(self) -> None:
+        if self.watch is not None and self.watch.end():
+            for each in self._databases.values():
+                if each.vendor == "postgresql" and each.connection is not None:
+                    each.connection.close()  # Django's pool would keep it
+                close_or_warn(each.alias, each.close)
+
+    def _connections(self) -> Iterator[drivers.DriverConnection]:
+        for each in [*self._databases.values()]:
+            if (driver := each.connection) is None:
+                continue
+            if each.vendor == "postgresql":
+                yield drivers.PostgreSQL(driver)
+            elif each.vendor == "sqlite":
+                yield drivers.SQLite(driver)
+            elif each.vendor == "mysql":
+                yield drivers.MariaDB(driver, partial(_connect_beside, each))
+
+
+_checking_client: "weakref.WeakSet[Any]" = weakref.WeakSet()
+
+
+def _connect_beside(database: Any) -> AbstractContextManager[Any]:
+    return closing(database.get_new_connection(database.get_connection_params()))
 
 
 def _wrappers() -> Sequence[Any]:

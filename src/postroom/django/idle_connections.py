@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 
+from postroom.runtime.drivers import CHECK_CLIENT
 from postroom.threads import new_lock, sleep, start
 
 MAX_IDLE: Final = 3.0  # less than the five seconds for which DROP DATABASE waits
@@ -189,10 +190,11 @@ def _reusable(module: Any, connection: Any) -> Reusable | None:
 
 
 def _is_direct(connection: Any) -> bool:
-    """A pooler tells its clients a process id of its own invention."""
+    """A pooler tells its clients a process id of its own invention. A direct connection runs ``CHECK_CLIENT`` in
+    the same round trip."""
     before, connection.autocommit = connection.autocommit, True
     with connection.cursor() as cursor:
-        cursor.execute("SELECT 1 WHERE pg_catalog.pg_backend_pid() = %s", (connection.info.backend_pid,))
+        cursor.execute(f"SELECT ({CHECK_CLIENT}) WHERE pg_catalog.pg_backend_pid() = {connection.info.backend_pid:d}")
         direct = cursor.fetchone() is not None
     connection.autocommit = before
     return direct

@@ -15,6 +15,8 @@ from psycopg import pq
 from psycopg.adapt import AdaptersMap
 from psycopg.pq.abc import PGconn
 
+from postroom.runtime.drivers import CHECK_CLIENT
+
 PATIENCE: Final = 1.0  # seconds to wait for the server's answer, before a new connection is opened instead
 
 _OPTIONS: Final = ("cursor_factory", "server_cursor_factory", "row_factory", "prepare_threshold")
@@ -52,6 +54,7 @@ class _Reusable:
         try:
             pgconn.enter_pipeline_mode()
             pgconn.send_query_params(b"DISCARD ALL", None)
+            pgconn.send_query_params(CHECK_CLIENT.encode(), None)
             if time_zone:  # otherwise Django would set it, in a round trip of its own
                 pgconn.send_query_params(b"SELECT pg_catalog.set_config('TimeZone', $1, false)", [time_zone.encode()])
             pgconn.pipeline_sync()

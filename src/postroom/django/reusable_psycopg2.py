@@ -6,6 +6,8 @@ from typing import Any
 
 import psycopg2
 
+from postroom.runtime.drivers import CHECK_CLIENT
+
 
 def reusable(connection: Any) -> Any:
     """Returns an ``idle_connections.Reusable`` for this new connection, or None."""
@@ -29,7 +31,7 @@ class _Reusable:
             return False
         connection.notices, connection.notifies = [], []
         try:
-            connection.reset()  # DISCARD ALL, and the driver's options for transactions
+            self._reset()
         except psycopg2.Error:
             return False
         connection.notices, connection.notifies = [], []
@@ -43,10 +45,18 @@ class _Reusable:
             return False
         if ping:
             try:
-                self.connection.reset()
+                self._reset()
             except psycopg2.Error:
                 return False
         return True
+
+    def _reset(self) -> None:
+        connection = self.connection
+        connection.reset()  # DISCARD ALL, and the driver's options for transactions
+        connection.autocommit = True
+        with connection.cursor() as cursor:
+            cursor.execute(CHECK_CLIENT)
+        connection.autocommit = False
 
     def fileno(self) -> int:
         return self._socket

@@ -9,6 +9,7 @@ from functools import partial
 
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
+from postroom.runtime.statements import Scope
 from postroom.runtime.worker_loop import current_loop
 from postroom.wire import headers as h
 from postroom.wire.event import event_of
@@ -125,9 +126,11 @@ class WorkerTasks:
         task = asyncio.current_task()
         assert task is not None
         # The signal's handler runs on the main thread, but only this thread may cancel the task.
-        slot.interrupt = lambda: (self._loop.call_soon_threadsafe(task.cancel), None)[1]
+        slot.interrupt = lambda: (self._loop.call_soon_threadsafe(_cancel, task, slot.statements), None)[1]
         slot.stack = partial(of_task, task)
         runner.compose()
+        if runner.has_database:
+            slot.begin()
         with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
             if (job := self._unstarted.pop(slot, None)) is not None:  # otherwise it was recalled
                 await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
@@ -141,7 +144,9 @@ class WorkerTasks:
             slot.arm(item.place)
             payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
             events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
-            attempt = Attempt(runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping)
+            attempt = Attempt(
+                runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping, slot.interruption
+            )
             returned = await runner.call(attempt)
             if item.headers and h.awaits_result(item.headers):
                 reply = await asyncio.to_thread(runner.deliver_result, attempt, returned)
@@ -178,6 +183,11 @@ class WorkerTasks:
                 report, good, error if error is None else _cause(error, why), slot.started, not self._waiting
             )
             self._waiting.extendleft([item for item, _, _ in half] for half in reversed(halves))
+
+
+def _cancel(task: "asyncio.Task[None]", statements: Scope) -> None:
+    if task.cancel():
+        statements.cancel()
 
 
 def _opens_slowly(item: Item) -> bool:

@@ -47,6 +47,8 @@ def _surrounded(consume: Callable[..., None], report: Report, *arguments: Any) -
 
 
 def _consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
+    if report.runner.has_database:
+        slot.begin()
     reply, error = _attempt(slot, item.place, report.runner.run, item, slot.restart)
     report.settle(item, error, reply, slot.started, idle)
     slot.vacate()
@@ -62,6 +64,8 @@ def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
 
 def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
     runner, scoreboard = report.runner, report.scoreboard
+    if runner.has_database:
+        slot.begin()
     scoreboard.mark_all([item.place for item in items], RUNNING)
     good: list[Opened] = []
     bad = 0

@@ -236,6 +236,10 @@ class GetStacks(Struct, tag=16, array_like=True):
     answer."""
 
 
+class Interrupted(Struct, tag=25, array_like=True):
+    """Down, with each signal ``SOFT_LIMIT``, whose handler cannot run while the main thread waits in C."""
+
+
 class Stacks(Struct, tag=17, array_like=True):
     """Up, after GetStacks: the stacks of the workers that run, by the places of their events."""
 
@@ -270,7 +274,20 @@ class OutboxesDrained(Struct, tag=24, array_like=True):
 READ_AT_ONCE = 1 << 16
 """Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
 
-Down = Start | Serve | Work | Stop | Recall | RecordBurial | CallHooks | GetStacks | Fork | Announce | DrainOutboxes
+Down = (
+    Start
+    | Serve
+    | Work
+    | Stop
+    | Recall
+    | RecordBurial
+    | CallHooks
+    | GetStacks
+    | Fork
+    | Announce
+    | DrainOutboxes
+    | Interrupted
+)
 Up = (
     Declared
     | StartFailed

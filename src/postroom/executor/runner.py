@@ -94,6 +94,7 @@ class QueueRunner:
             handler = extension.wrap(self.name, handler)
         surrounding = self._select(Extension.around_delivery)
         self.around_delivery = [partial(each.around_delivery, self.name) for each in surrounding]
+        self.has_database = current().database is not None
         self.handler, self._admitting, self._version = handler, self._select(Extension.admit), version
 
     def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 
 from postroom.queues.signals import EventCancelled, TimeLimitReached
+from postroom.runtime import statements
 
 from . import stack
 from .failure import Recalled
@@ -13,11 +14,13 @@ from .protocol import CANCELLED, Scoreboard
 
 class Slot:
     """Holds one running event at a time. The consumer measures its time on the scoreboard and sends a signal,
-    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled is raised in the same way.
+    whereupon ``enforce`` raises TimeLimitReached in the worker. EventCancelled is raised in the same way. Both
+    cancel the event's database statements.
 
-    Call ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate`` when the outcome is reported. Until
-    then the consumer sees the event in its slot, and kills the executor at the hard limit. ``started`` is when the
-    latest event was armed, in monotonic seconds. Any thread may call ``stack`` for the worker's stack trace.
+    Call ``begin`` in the event's context, ``arm`` before the worker runs, ``disarm`` right after it, and ``vacate``
+    when the outcome is reported. Until then the consumer sees the event in its slot, and kills the executor at the
+    hard limit. ``started`` is when the latest event was armed, in monotonic seconds. Any thread may call ``stack``
+    for the worker's stack trace.
     """
 
     def __init__(self, scoreboard: Scoreboard) -> None:
@@ -28,15 +31,24 @@ class Slot:
         self._lock = threading.RLock()
         self._armed = False
         self._fired: BaseException | None = None
+        self._cancelled: EventCancelled | None = None
         self._error: type[BaseException] | None = TimeLimitReached
         self.interrupt: Callable[[], None] = self._interrupt_thread
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
         self._thread = threading.get_ident()
+        self.statements = statements.Scope()
+        self._unheeded: tuple[float, float] | None = None
+
+    def begin(self) -> None:
+        """Makes the database statements of the current context those of the next event or batch. An application
+        without a database need not call it."""
+        self.statements = statements.Scope()
+        statements.scope.set(self.statements)
 
     def arm(self, place: int) -> None:
         """Marks the event as running on the calling thread, and starts its time limit. Raises Recalled."""
         self._thread = threading.get_ident()
-        self._fired, self._error = None, TimeLimitReached
+        self._fired, self._cancelled, self._error = None, None, TimeLimitReached
         self.started = self._scoreboard.occupy(self._slot, place)
         if self._scoreboard.recalled[place]:
             raise Recalled
@@ -62,6 +74,10 @@ class Slot:
             _raise_in_thread(self._thread, None)
         return self._fired
 
+    def interruption(self) -> BaseException | None:
+        """Returns why ``enforce`` has interrupted the worker, if it has. A time limit counts until ``restart``."""
+        return self._cancelled or self._fired
+
     @property
     def place(self) -> int:
         """The index of this slot's event in ``Scoreboard.states``, or 0 if the slot has no event."""
@@ -74,23 +90,44 @@ class Slot:
         """Raises TimeLimitReached in the worker if it is over its limit, or EventCancelled if its event is cancelled.
         Called on the main thread, by the signal's handler, and for an async worker also by its loop."""
         with self._lock:
-            place, since = self._scoreboard.occupant(self._slot)
-            if not self._armed or not place or isinstance(self._fired, EventCancelled):
+            if (due := self._due()) is None:
                 return
-            reason = self._scoreboard.interruption(self._slot, since)
+            _, reason = due
             if reason == CANCELLED:
-                self._fired = EventCancelled("somebody has cancelled this event")
-            elif self._fired is None and reason is not None and self._error is not None:
-                self._fired = self._error(f"over its limit of {reason:g} s")
+                self._fired = self._cancelled = EventCancelled("somebody has cancelled this event")
             else:
-                return
+                assert self._error is not None
+                self._fired = self._error(f"over its limit of {reason:g} s")
             self.interrupt()
+
+    def unblock(self) -> None:
+        """Cancels the statements of a worker on the main thread if ``enforce`` has not run since the previous call.
+        A driver that waits in C, as sqlite3 and psycopg2 do, keeps the signal's handler from running."""
+        if self._thread != threading.main_thread().ident:
+            return
+        with self._lock:
+            earlier, self._unheeded = self._unheeded, self._due()
+            if earlier is not None and earlier == self._unheeded:
+                self.statements.cancel()
+
+    def _due(self) -> tuple[float, float] | None:
+        """Returns the event's start time and the reason to interrupt it, if that has yet to be done."""
+        place, since = self._scoreboard.occupant(self._slot)
+        if not self._armed or not place or isinstance(self._fired, EventCancelled):
+            return None
+        reason = self._scoreboard.interruption(self._slot, since)
+        if reason is None or (reason != CANCELLED and (self._fired is not None or self._error is None)):
+            return None
+        return since, reason
 
     def _interrupt_thread(self) -> None:
         assert self._fired is not None
         if self._thread == threading.main_thread().ident:
+            self.statements.cancel_and_wait()
             raise self._fired
+        # In this order, so that the worker gets our exception instead of the database's.
         _raise_in_thread(self._thread, type(self._fired))
+        self.statements.cancel()
 
 
 def _raise_in_thread(thread: int, error: type[BaseException] | None) -> None:

@@ -17,6 +17,7 @@ from .protocol import (
     DrainOutboxes,
     GaveBack,
     GetStacks,
+    Interrupted,
     OutboxesDrained,
     Progressed,
     Recall,
@@ -111,6 +112,9 @@ class Workers:
                 self._send(GaveBack(queues[message.queue].recall()))
             elif isinstance(message, GetStacks):
                 self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
+            elif isinstance(message, Interrupted):
+                for each in self._pool.threads:
+                    each.slot.unblock()
             elif isinstance(message, DrainOutboxes):
                 drain = (self._drain_outboxes, message.queues)
                 threading.Thread(target=exit_on_error, args=drain, name="postroom-drain", daemon=True).start()

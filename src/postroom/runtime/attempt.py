@@ -17,6 +17,7 @@ class Attempt(Struct, eq=False):
     argument: a list for a batch worker. ``clock`` returns seconds since the epoch, and runs ahead in tests.
     ``restart_time_limit`` gives the worker its whole time limit again, or so many seconds (see ``restart`` in
     ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
+    ``interruption`` returns the TimeLimitReached or EventCancelled for which an async worker's task was cancelled.
 
     An extension may set three fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
     longer count towards ``max_attempts``. ``result_deferred``: the event is done, but a later event will produce its
@@ -30,6 +31,7 @@ class Attempt(Struct, eq=False):
     clock: Callable[[], float]
     restart_time_limit: Callable[..., None]
     is_stopping: Callable[[], bool] = lambda: False
+    interruption: Callable[[], BaseException | None] = lambda: None
     checkpointed: bool = False
     result_deferred: bool = False
     max_attempts: int | None = None

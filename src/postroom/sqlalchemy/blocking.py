@@ -9,6 +9,7 @@ from typing import TypeVar
 from sqlalchemy.orm import Session
 
 from postroom.outbox.lending import transaction_threads
+from postroom.runtime import statements
 
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet
@@ -29,7 +30,9 @@ def call_blocking(act: Callable[[], T]) -> T:
 def in_thread(act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, which goes on if the task is cancelled."""
     loop, threads = asyncio.get_running_loop(), transaction_threads(os.getpid())
-    return asyncio.shield(loop.run_in_executor(threads, copy_context().run, act))
+    context = copy_context()
+    context.run(statements.scope.set, None)  # so its statements are not cancelled either
+    return asyncio.shield(loop.run_in_executor(threads, context.run, act))
 
 
 async def call_on_session(session: Session | None, act: Callable[[], T]) -> T:

@@ -3,8 +3,8 @@
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -23,6 +23,7 @@ from postroom.relay.sources import Source
 from postroom.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
+from postroom.runtime.statements import call_on_thread
 from postroom.settings import Settings
 from postroom.wire.message import Message
 
@@ -35,6 +36,7 @@ from .results import SQLAlchemyResults
 from .sessions import Scope, Use
 from .tracking import track_sessions
 from .version import refuse_old_version
+from .watching import watch_connections
 from .writes import Evidence, writes_of
 
 T = TypeVar("T")
@@ -63,6 +65,7 @@ def bind(source: Any, other: Any = None, /, *, app: Any = None) -> None:
     if app is not None and not (flask is not None and isinstance(app, flask.Flask)):
         on_starlette.follow_requests(app)
     track_sessions()
+    watch_connections()
     for scoped in binding.scoped_sessions():
         event_sessions.separate_by_event(scoped)
     if not any(isinstance(each, _Sessions) for each in runtime.extensions.installed):
@@ -91,10 +94,18 @@ class _Sessions(Extension):
 
     def around_thread(self) -> AbstractContextManager[object]:
         event = event_sessions.running.get()
-        return nullcontext() if event is None else event.on_thread(sessions.scope.get())
+        if event is None:
+            return nullcontext()
+        return _both(call_on_thread(), event.on_thread(sessions.scope.get()))
 
     def around_burial(self) -> AbstractContextManager[object]:
         return scopes.blocking_event()
+
+
+@contextmanager
+def _both(outer: AbstractContextManager[object], inner: AbstractContextManager[object]) -> Iterator[None]:
+    with outer, inner:
+        yield
 
 
 def _broker_is_bound_file() -> bool:

@@ -322,6 +322,54 @@ def test_an_async_step_that_is_over_its_time_limit_fails(postroom):
     assert event_status("agent", event).state == "done"
 
 
+@pytest.mark.parametrize("timeout", [None, 300])
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_max_attempts_holds_for_a_step_that_asyncio_timeout_interrupts(postroom, max_attempts, timeout):
+    async def charge(expire):
+        effects.append("charge")
+        expire()
+        await hang()
+
+    @flow(Queue("agent", max_attempts=4), timeout=timeout)
+    async def agent(run):
+        with pytest.raises(StepFailed, match=r"asyncio\.timeout.*run\.options\(timeout="):
+            async with asyncio.timeout(None) as limit:
+                await run.options(max_attempts=max_attempts).step(lambda: charge(lambda: limit.reschedule(0)))
+        await run.sleep(1)  # the replay takes the same path
+        await run.step(do, "ask")
+
+    event = queue_json_publish("agent", None)
+    postroom.drain(raises=False)
+    assert event_status("agent", event).state == "done"
+    assert effects == ["charge"] * max_attempts + ["ask"]
+
+
+async def await_a_cancelled_task(_=None):
+    effects.append("step")
+    task = asyncio.create_task(hang())
+    task.cancel()
+    await task
+
+
+def test_max_attempts_holds_for_a_step_that_raises_cancelled_error(postroom):
+    @flow(Queue("agent", max_attempts=4))
+    async def agent(run):
+        with pytest.raises(StepFailed, match="was cancelled"):
+            await run.options(max_attempts=1).step(await_a_cancelled_task)
+        with pytest.raises(StepFailed, match="was cancelled"):
+            await run.options(max_attempts=1).each(await_a_cancelled_task, [0])
+
+    @flow(Queue("shop", max_attempts=4))
+    def sell(run):
+        with pytest.raises(StepFailed, match="was cancelled"):
+            run.options(max_attempts=1).step(lambda: asyncio.run(await_a_cancelled_task()))
+
+    events = {queue: queue_json_publish(queue, None) for queue in ("agent", "shop")}
+    postroom.drain(raises=False)
+    assert [event_status(*each).state for each in events.items()] == ["done", "done"]
+    assert effects == ["step"] * 3
+
+
 def test_gather_is_refused_before_any_step_runs(postroom):
     @flow("agent")
     async def agent(run):

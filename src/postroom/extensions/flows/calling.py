@@ -1,18 +1,22 @@
 """The surroundings of a step's function: its idempotency key, and in an async flow its thread and its time limit."""
 
 import os
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from postroom.queues.signals import TimeLimitReached
+from postroom.errors import PostroomError
+from postroom.queues.signals import EventCancelled, TimeLimitReached
+from postroom.runtime import statements
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.runtime import current
 from postroom.wire import headers as h
 
 if TYPE_CHECKING:
+    import asyncio
     from concurrent.futures import ThreadPoolExecutor
 
 T = TypeVar("T")
@@ -21,6 +25,11 @@ MAX_THREADS: Final = 1000
 """As many as a worker's ``concurrency`` can be. They are started when needed."""
 TIME_LIMIT_MARGIN: Final = 1.0
 """Seconds by which the consumer's time limit for an async step follows the step's own."""
+
+_CANCELLED: Final = (
+    "the step was cancelled while it ran, for example by asyncio.timeout. To limit its time, use "
+    "run.options(timeout=…) and catch StepFailed"
+)
 
 _key: ContextVar[Callable[[], str] | None] = ContextVar("postroom_idempotency_key", default=None)
 
@@ -46,6 +55,11 @@ def idempotent(key: Callable[[], str]) -> Iterator[None]:
     try:
         with nullcontext() if database is None else database.around_step():
             yield
+    except BaseException as error:
+        # The step has run an event loop. A flow that is not async does not import asyncio by itself.
+        if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
+            raise PostroomError(_CANCELLED) from error
+        raise
     finally:
         _key.reset(token)
 
@@ -94,17 +108,42 @@ def _threads(pid: int) -> "ThreadPoolExecutor":
 
 
 async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float | None) -> T:
-    """Awaits a step, and raises TimeLimitReached after ``limit`` seconds. The consumer could only cancel the task,
-    which a step cannot tell from a cancelled event."""
+    """Awaits a step. Unless its event is cancelled, a cancellation of the task becomes an ordinary failure of the
+    step, which counts towards its ``max_attempts``. It also cancels the step's database statements."""
     import asyncio
 
-    if limit is None:
-        return await act()
+    with statements.Part() as its:
+        try:
+            return await (act() if limit is None else _within(attempt, act, limit, its))
+        except asyncio.CancelledError as error:
+            why = attempt.interruption()
+            if isinstance(why, EventCancelled):
+                raise
+            its.cancel()
+            raise why or PostroomError(_CANCELLED) from error
+
+
+async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, its: statements.Scope) -> T:
+    """Raises TimeLimitReached after ``limit`` seconds. The consumer's own limit follows if the step goes on."""
+    import asyncio
+
     attempt.restart_time_limit(limit + TIME_LIMIT_MARGIN)
     try:
-        async with asyncio.timeout(limit) as timeout:
-            return await act()
+        # The timer is not that of ``timeout``, because a cancelled step may wait for its statement before it ends.
+        async with asyncio.timeout(None) as timeout:
+            timer = asyncio.get_running_loop().call_later(limit, _expire, timeout, its)
+            try:
+                return await act()
+            finally:
+                timer.cancel()
     except TimeoutError as error:
         if not timeout.expired():
             raise
         raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__
+
+
+def _expire(timeout: "asyncio.Timeout", its: statements.Scope) -> None:
+    import asyncio
+
+    timeout.reschedule(0)
+    asyncio.get_running_loop().call_soon(its.cancel)  # after the task is cancelled, and before it goes on

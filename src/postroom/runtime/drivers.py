@@ -1,0 +1,129 @@
+"""How each database driver cancels a statement from another thread. No driver is imported here."""
+
+import inspect
+import select
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, suppress
+from functools import partial
+from typing import Any, Final
+
+CANCEL_TIMEOUT: Final = 5.0
+"""Seconds after which psycopg gives up a request to cancel."""
+
+CHECK_CLIENT: Final = (
+    "SELECT pg_catalog.set_config('client_connection_check_interval', '1s', false) "
+    "WHERE pg_catalog.current_setting('client_connection_check_interval', true) = '0' "
+    "AND pg_catalog.version() ~ 'linux'"
+)
+"""Makes PostgreSQL end a statement whose client is gone, as after a kill, which leaves nobody to cancel it. It does
+nothing before version 14, on a system that may refuse the setting, and if the application has set it."""
+
+_IS_RUNNING: Final = "SELECT 1 FROM information_schema.processlist WHERE info IS NOT NULL"
+
+_IDLE: Final = 0  # libpq's PQTRANS_IDLE
+_ACTIVE: Final = 1  # libpq's PQTRANS_ACTIVE
+_COPYING: Final = (3, 4, 8)  # libpq's PGRES_COPY_OUT, PGRES_COPY_IN and PGRES_COPY_BOTH
+
+
+def check_client(connection: Any, backend_pid: int) -> None:
+    """Runs ``CHECK_CLIENT`` on a DB-API connection that is outside a transaction. Behind a pooler, whose sessions
+    serve other clients too, it sets nothing: a pooler tells its clients a process id of its own invention."""
+    # Whatever is wrong with the connection, the application's next statement reports it in the usual way.
+    with suppress(Exception), closing(connection.cursor()) as cursor:
+        try:
+            cursor.execute(f"{CHECK_CLIENT} AND pg_catalog.pg_backend_pid() = {backend_pid:d}")
+        finally:
+            connection.commit()  # after an error, it rolls back
+
+
+class DriverConnection:
+    """A connection that another thread may be using."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    def may_be_busy(self, is_own_thread: bool) -> bool:
+        """Returns False if no statement is running. ``is_own_thread``: the caller is the thread that uses it."""
+        return True
+
+    def cancel(self) -> Callable[[], None] | None:
+        """Cancels the running statement if that needs no waiting. Otherwise returns a function that does it."""
+        raise NotImplementedError
+
+    def discard_results(self, until: float) -> None:
+        """Reads the answer to a cancelled statement, for which the calling thread will no longer wait."""
+
+
+class PostgreSQL(DriverConnection):
+    """A blocking connection of psycopg 3 or psycopg2. Async drivers cancel by themselves when their task is."""
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._connection.closed and self._connection.info.transaction_status == _IDLE
+
+    def may_be_busy(self, is_own_thread: bool) -> bool:
+        return not self._connection.closed and self._connection.info.transaction_status == _ACTIVE
+
+    def cancel(self) -> Callable[[], None]:
+        if hasattr(self._connection, "cancel_safe"):  # psycopg 3.2
+            return partial(self._connection.cancel_safe, timeout=CANCEL_TIMEOUT)
+        return partial(self._connection.cancel)
+
+    def discard_results(self, until: float) -> None:
+        pgconn = getattr(self._connection, "pgconn", None)  # psycopg2 cannot be interrupted while it waits
+        if pgconn is None or not self.may_be_busy(is_own_thread=True) or pgconn.pipeline_status:
+            return
+        poll = select.poll()
+        poll.register(pgconn.socket, select.POLLIN)
+        while pgconn.transaction_status == _ACTIVE and (left := until - time.monotonic()) > 0:
+            if pgconn.is_busy():
+                poll.poll(left * 1000)
+                pgconn.consume_input()
+            elif (result := pgconn.get_result()) is None or result.status in _COPYING:
+                return
+
+
+class SQLite(DriverConnection):
+    """A connection of sqlite3."""
+
+    def may_be_busy(self, is_own_thread: bool) -> bool:
+        return not is_own_thread
+
+    def cancel(self) -> None:
+        import sqlite3
+
+        with suppress(sqlite3.ProgrammingError):  # it is closed
+            self._connection.interrupt()
+
+
+class AsyncSQLite(DriverConnection):
+    """A connection of aiosqlite, whose thread goes on with a statement when the task is cancelled."""
+
+    def cancel(self) -> None:
+        # The method awaits nothing. A task would run it too late, when SQLAlchemy has begun to close the connection.
+        if inspect.iscoroutine(interrupting := self._connection.interrupt()):
+            with closing(interrupting), suppress(StopIteration, ValueError):  # the latter if it is closed
+                interrupting.send(None)
+
+
+class MariaDB(DriverConnection):
+    """A blocking connection to MariaDB or MySQL. ``connect`` opens another one to the same server."""
+
+    def __init__(self, connection: Any, connect: Callable[[], AbstractContextManager[Any]]) -> None:
+        super().__init__(connection)
+        self._connect = connect
+
+    def may_be_busy(self, is_own_thread: bool) -> bool:
+        return bool(self._connection.open)
+
+    def cancel(self) -> Callable[[], None]:
+        session = self._connection.thread_id
+        return partial(self._kill, session() if callable(session) else session)
+
+    def _kill(self, session: int) -> None:
+        """Asks the server whether a statement is running, because the drivers do not tell."""
+        with self._connect() as other, closing(other.cursor()) as cursor:
+            cursor.execute(f"{_IS_RUNNING} AND id = {session:d}")
+            if cursor.fetchall():
+                cursor.execute(f"KILL QUERY {session:d}")

@@ -1,0 +1,204 @@
+"""Cancels the database statements of an event that is interrupted.
+
+A thread that waits for a database cannot be interrupted, and a server goes on with a statement that nobody awaits.
+So the integrations put a ``Watch`` on each connection that an event uses, and whatever interrupts the event cancels
+its ``Scope``. Only then is anything sent, and from another thread, because the database may not answer.
+
+A request to cancel names a connection, not a statement, and it may arrive late. So the integrations hold back the
+next statement with ``Watch.wait``, and replace the connection if ``Watch.end`` says that a request was sent.
+"""
+
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Final
+
+from postroom import threads
+
+from .drivers import DriverConnection
+
+log = logging.getLogger("postroom")
+
+REPEAT_INTERVAL: Final = 1.0
+"""Seconds between the cancellations for a call that goes on although its event was interrupted."""
+MAX_DELAY: Final = 1.0
+"""Seconds for which a worker is held back while its statement is being cancelled."""
+
+scope: Final[ContextVar["Scope | None"]] = ContextVar("postroom_statements", default=None)
+
+
+class _ThisThread(threading.local):
+    call: "Scope | None" = None
+
+
+_this_thread: Final = _ThisThread()
+
+
+def current_scope() -> "Scope | None":
+    """Returns the scope to which a statement belongs if it begins here, or None outside events."""
+    return _this_thread.call or scope.get()
+
+
+class Scope:
+    """The statements of an event. It has no constructor, because each event creates one and most never use it."""
+
+    outer: "tuple[Scope, ...]" = ()
+    """The scopes of which this one is a part."""
+
+    @property
+    def watches(self) -> "set[weakref.ref[Watch]]":
+        return vars(self).setdefault("_watches", set())  # type: ignore[no-any-return]
+
+    @property
+    def calls(self) -> "set[_Call]":
+        return vars(self).setdefault("_calls", set())  # type: ignore[no-any-return]
+
+    def cancel(self) -> None:
+        """Begins to cancel the statements that are running, without waiting. Any thread may call it."""
+        for watch in self._watches_in_use():
+            watch.cancel()
+        for call in self.calls.copy():
+            call.abandon()
+
+    def cancel_and_wait(self) -> None:
+        """Does what ``cancel`` does, for a signal's handler that is about to raise in the worker. The exception may
+        close a connection, and PgBouncer drops the request of a client that is gone."""
+        self.cancel()
+        until = time.monotonic() + MAX_DELAY
+        for watch in self._watches_in_use():
+            watch.recover(until)
+
+    def _watches_in_use(self) -> "list[Watch]":
+        return [watch for reference in self.watches.copy() if (watch := reference()) is not None]
+
+
+class Part(Scope):
+    """Surrounds a part of an event whose statements can be cancelled separately."""
+
+    def __enter__(self) -> "Part":
+        self.outer = _with_outer(scope.get())
+        self._token = scope.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        scope.reset(self._token)
+
+
+def call_on_thread() -> AbstractContextManager[None]:
+    """Returns a context manager for a call that a task hands to a thread. Create it in the task, and enter it on the
+    thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
+    return _Call()
+
+
+class _Call(Scope):
+    _is_running = False
+    _is_abandoned = False
+
+    def __init__(self) -> None:
+        self.outer = _with_outer(scope.get())
+
+    def __enter__(self) -> None:
+        self._previous, _this_thread.call = _this_thread.call, self
+        self._is_running = True
+        for each in self.outer:
+            each.calls.add(self)
+
+    def __exit__(self, *_: object) -> None:
+        self._is_running, _this_thread.call = False, self._previous
+        for each in self.outer:
+            each.calls.discard(self)
+
+    def abandon(self) -> None:
+        if not self._is_abandoned:
+            self._is_abandoned = True
+            _start(self._keep_cancelling)
+
+    def _keep_cancelling(self) -> None:
+        threads.sleep(REPEAT_INTERVAL)
+        while self._is_running:
+            self.cancel()
+            threads.sleep(REPEAT_INTERVAL)
+
+
+class Watch:
+    """Says that the statements on some connections belong to the current scope, until ``end`` is called or the watch
+    is garbage. Any thread may call ``connections``, which returns those that are in use."""
+
+    def __init__(self, connections: Callable[[], Iterable[DriverConnection]]) -> None:
+        self.scope = current_scope()
+        self._scopes = _with_outer(self.scope)
+        self._connections = connections
+        self._thread = threading.get_ident()
+        # Re-entrant, because a signal's handler may interrupt the thread that holds it.
+        self._lock = threading.RLock()
+        self._is_over = False
+        self._has_cancelled = False
+        self._requests: set[threading.Event] = set()  # those that are in flight
+        for each in self._scopes:
+            each.watches.add(weakref.ref(self, each.watches.discard))  # a WeakSet is not safe for threads
+
+    def end(self) -> bool:
+        """Ends the watch. Returns whether a statement was cancelled, in which case the connections must be
+        replaced."""
+        with self._lock:
+            self._is_over = True
+        for each in self._scopes:
+            each.watches.discard(weakref.ref(self))
+        self.wait()  # a connection that is closed can no longer send its request
+        return self._has_cancelled
+
+    def cancel(self) -> None:
+        with self._lock:
+            if self._is_over or self._requests:
+                return
+            for connection in self._connections():
+                with _or_warn():
+                    if connection.may_be_busy(is_own_thread=self._thread == threading.get_ident()):
+                        self._has_cancelled = True
+                        if (request := connection.cancel()) is not None:
+                            self._requests.add(done := threading.Event())
+                            _start(partial(self._send, request, done))
+
+    def _send(self, request: Callable[[], None], done: threading.Event) -> None:
+        with _or_warn():
+            request()
+        self._requests.discard(done)
+        done.set()
+
+    def wait(self, seconds: float = MAX_DELAY) -> None:
+        """Waits until the database has received the requests that are in flight, which would otherwise cancel the
+        next statement."""
+        if self._requests:
+            until = time.monotonic() + seconds
+            for done in self._requests.copy():
+                done.wait(until - time.monotonic())
+
+    def recover(self, until: float) -> None:
+        """Makes the calling thread's connections usable again, if their statements end before that monotonic time."""
+        if self._has_cancelled and self._thread == threading.get_ident():
+            self.wait(until - time.monotonic())
+            for connection in self._connections():
+                with _or_warn():
+                    connection.discard_results(until)
+
+
+def _with_outer(its: Scope | None) -> tuple[Scope, ...]:
+    return () if its is None else (its, *its.outer)
+
+
+def _start(run: Callable[[], None]) -> None:
+    with _or_warn():
+        threads.start(run, "postroom-cancel")
+
+
+@contextmanager
+def _or_warn() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - each driver has exceptions of its own
+        log.warning("a database statement of an interrupted event could not be cancelled, and may go on: %s", error)

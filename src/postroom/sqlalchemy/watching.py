@@ -1,0 +1,106 @@
+"""Tells ``runtime.statements`` which event uses which connection, for all engines of the process.
+
+A connection belongs to the event that has taken it from its pool or has run the latest statement on it, until it is
+returned. The pool replaces one on which a statement was cancelled, when it is taken again. Nothing listens for the
+return, because the pool loses the connection if a time limit interrupts such a listener."""
+
+import weakref
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import cache, partial
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, NullPool, Pool, SingletonThreadPool, StaticPool, event
+from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+
+from postroom.runtime import drivers
+from postroom.runtime.statements import Watch, current_scope
+
+_LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
+_WATCH: Final = "postroom.watch"
+_CHECKS_CLIENT: Final = "postroom.checks_client"
+
+
+@cache
+def watch_connections() -> None:
+    """Begins to watch connections. It is idempotent."""
+    event.listen(Pool, "checkout", _taken)
+    event.listen(Engine, "engine_connect", _connected)
+    event.listen(Engine, "before_cursor_execute", _executes)
+
+
+def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
+    """Ends the watch of the previous use. The new one covers ``Engine.raw_connection``, the usual way to COPY."""
+    if entry.record_info and (earlier := entry.record_info.pop(_WATCH, None)) is not None and earlier.end():
+        raise DisconnectionError("a statement of an interrupted event was cancelled on this connection")
+    if current_scope() is not None:
+        packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+        if packages & _LIBPQ_DRIVERS:
+            _watch(proxy, drivers.PostgreSQL(connection))
+
+
+def _connected(connection: Connection) -> None:
+    """Runs ``check_client`` once in the life of a connection. Without a pool, that would be once for each use."""
+    if current_scope() is None or connection.dialect.name != "postgresql" or _CHECKS_CLIENT in connection.info:
+        return
+    connection.info[_CHECKS_CLIENT] = True
+    if isinstance(connection.engine.pool, NullPool | StaticPool | SingletonThreadPool) or connection.in_transaction():
+        return
+    proxy = connection.connection
+    driver: Any = proxy.driver_connection
+    if connection.dialect.driver == "asyncpg":
+        drivers.check_client(proxy.dbapi_connection, driver.get_server_pid())
+    elif connection.dialect.driver in _LIBPQ_DRIVERS and drivers.PostgreSQL(driver).is_idle:
+        drivers.check_client(proxy.dbapi_connection, driver.info.backend_pid)
+
+
+def _executes(connection: Connection, *_: object) -> None:
+    proxy, scope = connection.connection, current_scope()
+    if (notes := proxy.record_info) is None:  # it is detached
+        return
+    if (watch := notes.get(_WATCH)) is not None:
+        if watch.scope is scope:
+            watch.wait()
+            return
+        if notes.pop(_WATCH).end():
+            # The application holds this connection, so it cannot be replaced before it is returned.
+            proxy.invalidate(soft=True)
+    if scope is not None and (driver := _driver_of(connection)) is not None:
+        _watch(proxy, driver)
+
+
+def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> None:
+    reference = weakref.ref(proxy)  # the pool takes back a connection whose proxy is garbage
+
+    def unless_returned() -> list[drivers.DriverConnection]:
+        return [driver] if (its := reference()) is not None and its.is_valid else []
+
+    if proxy.record_info is not None:
+        proxy.record_info[_WATCH] = Watch(unless_returned)
+
+
+def _driver_of(connection: Connection) -> drivers.DriverConnection | None:
+    dialect, pool, driver = connection.dialect, connection.engine.pool, connection.connection.driver_connection
+    if dialect.name == "sqlite":
+        if isinstance(pool, StaticPool | SingletonThreadPool):  # events share the connection, which may hold the data
+            return None
+        return drivers.AsyncSQLite(driver) if dialect.is_async else drivers.SQLite(driver)
+    if dialect.is_async:
+        return None
+    if dialect.driver in _LIBPQ_DRIVERS:
+        return drivers.PostgreSQL(driver)
+    if dialect.driver in ("pymysql", "mysqldb", "mariadbconnector"):
+        return drivers.MariaDB(driver, partial(_beside, pool))
+    return None
+
+
+@contextmanager
+def _beside(pool: Pool) -> Iterator[PoolProxiedConnection]:
+    """Opens a connection as the pool would. The pool itself may have none left."""
+    other = pool.recreate()
+    try:
+        with closing(other.connect()) as connection:
+            yield connection
+    finally:
+        other.dispose()
