@@ -5,6 +5,7 @@ each example first draws a theme, which limits the kinds (swarm testing).
 """
 
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from .histories import Cancel, Crash, Deploy, History, Late, LostAnswer, Notify, Outage, Pause, Requeue, Stop, Twice
 from .programs import (
@@ -49,7 +50,7 @@ def cases(draw, released_api=False):
     """Draws a program and a history. With ``released_api``, they have only what flows could do before they were
     rebuilt."""
     drawer = Drawer(lambda least, most: draw(st.integers(least, most)), released_api)
-    return drawer.program(depth=2), drawer.history()
+    return drawer.case()
 
 
 class Drawer:
@@ -67,6 +68,16 @@ class Drawer:
             incidents = incidents | {kind: weight * its for kind, its in FAULTS.items()}
         self.statements = _without(statements, Restart) if released_api else statements
         self.incidents = _without(incidents, Cancel) if released_api else incidents
+
+    def case(self):
+        program, history = self.program(depth=2), self.history()
+        if self.incidents.get(Deploy, 0) > 1 and self.one(False, True):
+            # A deploy adds a step just before one that is between two attempts.
+            step = Step(self.one("mail", self.favourite), self.one("flaky", "failing", "broken", "works"))
+            added = Added(self.one("mail", LOOK_ALIKES[step.function]), self.new(False, False, True))
+            program = replace(program, body=(added, step, *program.body))
+            history = replace(history, incidents=(Deploy(between_attempts=True), *history.incidents))
+        return program, history
 
     def program(self, depth):
         """Draws a program whose children are nested at most ``depth`` deep."""
@@ -87,7 +98,7 @@ class Drawer:
             return Step(self.one(self.favourite, other), self.behaviour(drops=1))
         if kind is Added:
             return Added(
-                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail", "mail")),
+                self.one(LOOK_ALIKES[self.favourite], self.one(*LOOK_ALIKES.values(), "mail")),
                 self.new(False, False, True),
             )
         if kind is Wait:
@@ -108,9 +119,7 @@ class Drawer:
 
     def behaviour(self, drops=0):
         broken = 10 if Requeue in self.incidents else 1
-        flaky = 12 if self.incidents.get(Deploy, 0) > 1 else 4
-        others = {"works": 19, "silent": 5, "failing": 2}
-        return self.weighted(others | {"flaky": flaky, "broken": broken, "drops": drops})
+        return self.weighted({"works": 19, "silent": 5, "flaky": 4, "broken": broken, "failing": 2, "drops": drops})
 
     def history(self):
         incidents = self.several(self.incident, 1, MAX_INCIDENTS)
