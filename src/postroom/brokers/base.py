@@ -367,6 +367,10 @@ class Broker(ABC):
         A requeued letter goes to the end of its queue, with the headers of ``headers.revived``. The copy is confirmed
         before the dead letter is deleted."""
 
+    def risk_of_sweeping(self, queue: str) -> str | None:
+        """Returns why repeated sweeps could delete the queue's dead letters now, or None. Raises BrokerError."""
+        return None
+
     @abstractmethod
     def move_out(self, queue: str, receive: MoveCallback) -> None:
         """Passes all events of a queue to ``receive`` in batches: the ready ones in order, the delayed ones, then the

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.brokers.base import Broker, MissingQueue
+from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import kept_for
 from postroom.extensions.results.results import results_beside, results_of
@@ -49,12 +49,7 @@ def move(
             figures = old.figures(name)
         except MissingQueue:
             continue
-        until = time.monotonic() + JUST_ENDED
-        while figures.consumers and time.monotonic() < until:
-            time.sleep(0.1)
-            figures = old.figures(name)
-        if figures.consumers:
-            raise PostroomError(f"workers still consume {name!r} from {old.url}: stop them, then run this again")
+        _wait_for_consumers(old, name, figures)
         moved = Moved(name, results=_move_results(old, new, name))
 
         def receive(messages: list[Message], delay: float, dead: bool, moved: Moved = moved) -> None:
@@ -75,7 +70,20 @@ def move(
         if figures.paused:
             new.pause(name)
         old.move_out(name, receive)
+        if _wait_for_consumers(old, name, old.figures(name)).ready:  # a reader may have hidden them
+            old.move_out(name, receive)
         yield moved
+
+
+def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
+    """Returns the figures of a queue once it has no consumers. Raises PostroomError if they stay."""
+    until = time.monotonic() + JUST_ENDED
+    while figures.consumers and time.monotonic() < until:
+        time.sleep(0.1)
+        figures = old.figures(queue)
+    if figures.consumers:
+        raise PostroomError(f"workers still consume {queue!r} from {old.url}: stop them, then run this again")
+    return figures
 
 
 def _move_results(old: Broker, new: Broker, queue: str) -> int:

@@ -781,7 +781,7 @@ def test_a_sweep_waits_for_another_one(broker: RabbitMQBroker, queue: str) -> No
 
 
 def test_two_sweeps_at_once_are_refused(broker: RabbitMQBroker, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.brokers.rabbitmq.browse.LOCK_TIMEOUT", 0.5)
+    monkeypatch.setattr("postroom.brokers.rabbitmq.readers.TIMEOUT", 0.5)
     broker.publish(queue, [message()], 0, 30)
     bury_all(broker, queue, 1)
 

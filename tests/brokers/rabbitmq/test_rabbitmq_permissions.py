@@ -18,8 +18,8 @@ from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.browse import QueueLocked
 from postroom.brokers.rabbitmq.declaring import declare_all
+from postroom.brokers.rabbitmq.readers import QueueLocked
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.stream import CANCELLED
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported

@@ -6,6 +6,8 @@
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.
 - ``adopted`` has what is different on a queue that another program has declared.
 - ``delays`` has the delay queues, and ``unroutable`` recovers delayed events whose queue was missing.
-- ``dead_letters`` and ``delayed_events`` inspect waiting events with ``browse``.
+- ``due_times`` keeps delayed events from running early.
+- ``ready_events``, ``dead_letters`` and ``delayed_events`` read waiting events with ``browse`` or ``rotation``.
+  ``readers`` makes them take turns.
 - Only ``amqp`` knows the wire protocol. Its ``names`` adds the project's namespace to every name.
 """

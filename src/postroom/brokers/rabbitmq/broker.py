@@ -15,15 +15,28 @@ from postroom.brokers.questions import AnswerCallback, Cancelling, Question
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.stream import CANCELLED, Entry, StreamReader
 from postroom.errors import BrokerError, PublishError
+from postroom.threads import on_new_loop
 from postroom.url import masked
 from postroom.wire.message import Message
 from postroom.wire.reply import Reply
 
-from . import address, browse, cancelled, control, dead_letters, delayed_events, delays, notices, streams, topology
+from . import (
+    address,
+    cancelled,
+    control,
+    dead_letters,
+    delayed_events,
+    delays,
+    notices,
+    ready_events,
+    streams,
+    topology,
+)
 from .amqp.connection import Connection
 from .connecting import CannotConnect, NodeCheck, connect
 from .publisher import Publisher
 from .requests import Requests
+from .rotation import CarefulReader
 from .sender import Sender
 
 if TYPE_CHECKING:
@@ -69,6 +82,9 @@ class RabbitMQBroker(Broker):
             "postroom-publisher", lambda loop: Sender(loop, lambda: self._connect("publisher"))
         )
         self._requests = Requests(lambda: self._connect("requests"))
+        self._reader = CarefulReader(
+            self._connect, lambda name: self._ask_management(lambda management: management.has_delivery_limit(name))
+        )
         self._declared: set[str] = set()
         """The names whose declarations have been verified."""
         self._adopted: dict[str, str | None] = {}
@@ -131,22 +147,22 @@ class RabbitMQBroker(Broker):
 
     def delayed(self, age: float = 0.0) -> int:
         if age >= SAMPLE_INTERVAL and (samples := self._ask_management(lambda management: management.samples())):
-            return sum(sample.ready or 0 for name, sample in samples.items() if name.startswith(delays.LADDER))
+            return sum(sample.total for name, sample in samples.items() if name.startswith(delays.LADDER))
         return self._request(delays.count)
 
     def without_queue(self) -> dict[str, int]:
-        return self._request(delayed_events.without_queue)
+        return self._request(delayed_events.without_queue, self._reader)
 
     def peek(self, queue: str, limit: int) -> list[Message]:
         """Consumers cannot get the events during the call, and RabbitMQ counts a redelivery for each."""
-        return self._request(browse.peek, queue, limit)
+        return self._request(ready_events.peek, queue, limit)
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
-        return self._request(delayed_events.delayed, queue)[:limit]
+        return self._request(delayed_events.delayed, self._reader, queue)[:limit]
 
     def find(self, queue: str, event_id: str) -> Found | None:
         """Searches only the delayed events and the dead letters."""
-        delayed = self._request(delayed_events.delayed, queue, lambda event: event.id == event_id)
+        delayed = self._request(delayed_events.delayed, self._reader, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
             return Found(EventState.DELAYED, event.headers, seconds, event.body)
@@ -157,7 +173,7 @@ class RabbitMQBroker(Broker):
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
         """Searches the delayed events, then asks the consumers. If none has the event, they delete it when it
         arrives. Needs read permission on the delay queues and write permission on ``postroom.control``."""
-        if self._request(delayed_events.cancel_delayed, queue, event_id):
+        if self._request(delayed_events.cancel_delayed, self._reader, queue, event_id):
             return True
         try:
             answer = self.cancel_in_hand(queue, event_id, Cancelling.ANY if running else Cancelling.UNSTARTED)
@@ -174,28 +190,30 @@ class RabbitMQBroker(Broker):
 
     def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
         """Reaches the events that ``browse`` shows. Unlike ``cancel``, it knows that they have not run meanwhile."""
-        delayed = self._request(delayed_events.delete_delayed, queue, which) if self.delayed() else 0
-        return delayed + self._request(browse.delete_ready, queue, which)
+        delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if self.delayed() else 0
+        return delayed + self._request(ready_events.delete_ready, queue, which)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
-        return self._request(delayed_events.make_due, queue, which)
+        return self._request(delayed_events.make_due, self._reader, queue, which)
 
     def purge(self, queue: str) -> int:
         return self._request(control.purge, queue)
 
     def purge_dead(self, queue: str) -> int:
-        return self._request(control.purge, topology.dead(queue))
+        return self._request(dead_letters.purge, queue)
 
     def set_paused(self, queue: str, paused: bool) -> None:
         self._request(notices.set_paused, queue, paused)
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        """Raises BrokerError when another program sweeps the same letters."""
-        return self._request(dead_letters.sweep, queue, judge)
+        """Raises BrokerError if another program keeps reading the same letters."""
+        return self._request(dead_letters.sweep, self._reader, queue, judge)
+
+    def risk_of_sweeping(self, queue: str) -> str | None:
+        return on_new_loop(lambda: self._reader.risk(topology.dead(queue), topology.EXCHANGE), "postroom-control")
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        """A delayed retry does not record when its delay began, so it gets the longest delay that may be left."""
-        self._request(control.move_out, queue, receive)
+        self._request(control.move_out, self._reader, queue, receive)
 
     def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
         self._request(dead_letters.add_dead, queue, letters)

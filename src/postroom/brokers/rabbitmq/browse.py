@@ -6,24 +6,22 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 from typing import Any, Final
 
-from postroom.brokers.base import MAX_PEEKED, SweepAction
+from msgspec import Struct
+
+from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
 from postroom.wire.message import Message
 
-from . import messages, topology
+from . import due_times, messages, readers, topology
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
 from .amqp.frames import Delivered
-from .confirms import ConfirmChannel
 
 PREFETCH: Final = 2_000
 PAGE_SIZE: Final = 500  # events that are judged at once
 IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which there are probably no more
 STALL_TIMEOUT: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
-LOCK_TIMEOUT: Final = 10.0  # seconds to wait for another program that goes through the same queue
 LOCK_RETRY_INTERVAL: Final = 0.2
 REQUEUE_TIMEOUT: Final = 2.0  # seconds to wait until RabbitMQ has requeued the events that were browsed
 REQUEUE_INTERVAL: Final = 0.005
@@ -33,12 +31,41 @@ CONFIRM_TIMEOUT: Final = 30.0  # seconds for the copies of a page
 OFFSET: Final = "x-stream-offset"
 Start = int | str | datetime
 
-Judge = Callable[[list[tuple[str, Message]]], Awaitable[Sequence[SweepAction]]]
-"""Receives a page of routing keys and events, and returns an action for each. Returning fewer actions ends the visit,
-and keeps the remaining events."""
 
-Copy = Callable[[str, Message], Coroutine[Any, Any, None]]
-"""Publishes a copy of an event, given its routing key, and waits for the publisher confirm."""
+class Seen(Struct, gc=False):
+    """An event that a reader holds. ``named`` says whether it has an id of its own."""
+
+    tag: int
+    routing_key: bytes
+    properties: bytes
+    redelivered: bool
+    message: Message
+    returns: int
+    named: bool
+
+    @property
+    def key(self) -> str:
+        return self.routing_key.decode(errors="surrogateescape")
+
+    @property
+    def early(self) -> float | None:
+        """Its due time, if it has left the delay queues too early."""
+        return due_times.if_early(self.routing_key, self.properties, self.message)
+
+
+def seen(page: Sequence[Delivered]) -> list[Seen]:
+    return [
+        Seen(tag, key, properties, bool(redelivered), *messages.decode(properties, body))
+        for tag, properties, body, key, redelivered in page
+    ]
+
+
+Judge = Callable[[list[Seen]], Awaitable[Sequence[SweepAction]]]
+"""Receives a page of events, and returns an action for each. Returning fewer actions ends the visit, and keeps the
+remaining events."""
+
+Copy = Callable[[Seen], Coroutine[Any, Any, None]]
+"""Publishes a copy of an event, and waits for the publisher confirm."""
 
 
 class Browser:
@@ -83,9 +110,18 @@ class Browser:
         taken, self._arrived = self._arrived[:limit], self._arrived[limit:] if limit else []
         return taken
 
-    async def replace(self, tag: int, copy: Callable[[], Awaitable[None]]) -> None:
-        """Publishes a copy with ``copy``, then acknowledges the original. Raises BrokerError."""
-        await copy()
+    async def take(self, number: int) -> list[Delivered]:
+        """Returns so many deliveries, or fewer if RabbitMQ stops delivering. Raises ChannelClosed."""
+        taken: list[Delivered] = []
+        while len(taken) < number and (page := await self.page(number - len(taken))):
+            taken += page
+        return taken
+
+    async def is_alone(self, queue: str) -> bool:
+        """Returns whether this is the queue's only consumer."""
+        return (await self.channel.connection.counts(queue) or (0, 0))[1] <= 1
+
+    def ack(self, tag: int) -> None:
         if self.channel.open:
             self.channel.ack(tag)
 
@@ -95,54 +131,77 @@ class Browser:
 
 
 async def visit(
-    connection: Connection, queue: str, judge: Judge, copy: Copy | None = None, awaited: Collection[str] = ()
+    connection: Connection,
+    queue: str,
+    judge: Judge,
+    copy: Copy | None = None,
+    awaited: Collection[str] = (),
+    has_workers: bool = False,
 ) -> None:
     """Passes all events now in the queue, if it exists, to ``judge``, and applies its actions. Kept events return to
     the queue at the end, in order. A requeued event is replaced by its ``copy`` or, without that, dead-lettered as if
-    it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes them. Raises
-    BrokerError.
+    it had expired. ``awaited`` has the ids of events still to arrive, and the caller removes them. Unless the queue
+    ``has_workers``, this waits for other readers. Raises BrokerError.
 
     It uses several channels. A prefetch cannot exceed 65,535, and RabbitMQ treats "no limit" as 2,000. Also, RabbitMQ
     searches all unacknowledged events of a channel for each acknowledgement.
     """
-    left, consumers = await connection.counts(queue) or (0, 0)
-    browsers: list[Browser] = []
-    held = PREFETCH  # by the latest of them
+    if has_workers:
+        left, consumers = await connection.counts(queue) or (0, 0)
+        first = await Browser.on(connection, queue, PREFETCH) if left else None
+    else:
+        (left, first), consumers = await _subscribe_alone(connection, queue, bool(awaited)), 0
+    if first is None:
+        return
+    browsers = [first]
+    held = 0  # by the latest of them
     silence = 0.0
     try:
         while left > 0 or awaited:
             if held == PREFETCH:
-                if browsers:
-                    await browsers[-1].stop()
+                await browsers[-1].stop()
                 browsers.append(await Browser.on(connection, queue, PREFETCH))
                 held = 0
-            if page := await browsers[-1].page(min(PAGE_SIZE, max(left, len(awaited)))):
+            if page := seen(await browsers[-1].page(min(PAGE_SIZE, max(left, len(awaited))))):
                 left -= len(page)
-                actions = await _settle(browsers[-1], page, judge, copy)
+                actions = await judge(page)
+                await settle(browsers[-1], page, actions, copy)
                 if len(actions) < len(page):
                     break
                 held += actions.count(SweepAction.KEEP)
                 silence = 0.0
                 continue
             silence += IDLE_TIMEOUT
-            ready, _ = await connection.counts(queue) or (0, 0)
-            if not ready:
-                break  # others took or purged some
+            ready, subscribed = await connection.counts(queue) or (0, 0)
+            if not ready and subscribed <= consumers + len(browsers):
+                break  # some have expired, or were taken or purged
+            if not ready and silence > readers.TIMEOUT:
+                raise readers.QueueLocked(queue)
             if silence > STALL_TIMEOUT:
                 raise BrokerError(f"RabbitMQ has more events and has not handed one out for {silence:.0f} seconds")
     except BaseException:
-        if browsers:
-            with suppress(BrokerError):  # closing at once could lose the acknowledgements of earlier pages
-                await browsers[-1].stop()
+        with suppress(BrokerError):  # closing at once could lose the acknowledgements of earlier pages
+            await browsers[-1].stop()
         raise
-    if browsers:
-        await browsers[-1].stop()
-        for browser in browsers:  # the earliest first, so that the events return in their order
-            await browser.channel.close()
-        await _until_requeued(connection, queue, consumers)
+    await browsers[-1].stop()
+    for browser in browsers:  # the earliest first, so that the events return in their order
+        await browser.channel.close()
+    await until_requeued(connection, queue, consumers)
 
 
-async def _until_requeued(connection: Connection, queue: str, consumers: int) -> None:
+async def _subscribe_alone(connection: Connection, queue: str, also_if_empty: bool) -> tuple[int, Browser | None]:
+    """Returns the number of events in the queue and, if there are any, its only consumer. Raises QueueLocked."""
+    until = time.monotonic() + readers.TIMEOUT
+    while (ready := await readers.wait_for_turn(connection, queue, until)) or also_if_empty:
+        browser = await Browser.on(connection, queue, PREFETCH)
+        if await browser.is_alone(queue):
+            return ready, browser
+        await browser.channel.close()
+        await readers.pause()
+    return 0, None
+
+
+async def until_requeued(connection: Connection, queue: str, consumers: int) -> None:
     """Waits until the queue has only as many consumers as before it was browsed. A quorum queue requeues the events
     of a closed channel only after a write to its disk, so an immediate second read could miss them."""
     until = time.monotonic() + REQUEUE_TIMEOUT  # another consumer may have subscribed
@@ -150,24 +209,28 @@ async def _until_requeued(connection: Connection, queue: str, consumers: int) ->
         await asyncio.sleep(REQUEUE_INTERVAL)
 
 
-async def _settle(browser: Browser, page: list[Delivered], judge: Judge, copy: Copy | None) -> Sequence[SweepAction]:
-    events = [
-        (key.decode(errors="surrogateescape"), messages.decode(properties, body)[0])
-        for _, properties, body, key, _ in page
-    ]
-    actions = await judge(events)
+async def settle(
+    browser: Browser, page: list[Seen], actions: Sequence[SweepAction], copy: Copy | None, keep: Copy | None = None
+) -> None:
+    """Applies the actions to the events. ``keep`` is called for each event that is kept. Raises BrokerError."""
     if not browser.channel.open:
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
+
+    async def replace(event: Seen, copy: Copy) -> None:
+        await copy(event)
+        browser.ack(event.tag)
+
     copies = []
-    for (tag, *_), event, action in zip(page, events, actions, strict=False):
+    for event, action in zip(page, actions, strict=False):
         if action is SweepAction.DROP:
-            browser.channel.ack(tag)
+            browser.ack(event.tag)
         elif action is SweepAction.REQUEUE and copy is not None:
-            copies.append(browser.replace(tag, partial(copy, *event)))
+            copies.append(replace(event, copy))
         elif action is SweepAction.REQUEUE:
-            browser.channel.reject(tag)
+            browser.channel.reject(event.tag)
+        elif keep is not None:
+            copies.append(keep(event))
     await confirmed(copies)
-    return actions
 
 
 async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
@@ -185,7 +248,7 @@ async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
 async def lock(connection: Connection, queue: str, timeout: float | None = None) -> bool:
     """Locks the queue against other browsing programs until this connection ends, by declaring an exclusive queue.
     Returns False if this account may not declare it. Raises QueueLocked if the lock is not free in time."""
-    until = time.monotonic() + (LOCK_TIMEOUT if timeout is None else timeout)
+    until = time.monotonic() + (readers.TIMEOUT if timeout is None else timeout)
     waited = False
     while True:
         channel = await connection.channel()
@@ -200,73 +263,6 @@ async def lock(connection: Connection, queue: str, timeout: float | None = None)
             if error.code != RESOURCE_LOCKED:
                 raise
             if time.monotonic() > until:
-                raise QueueLocked(queue) from error
+                raise readers.QueueLocked(queue) from error
         waited = True
         await asyncio.sleep(LOCK_RETRY_INTERVAL)
-
-
-class QueueLocked(BrokerError):
-    """Another program is browsing this queue."""
-
-    def __init__(self, queue: str) -> None:
-        super().__init__(f"another program is looking at the dead letters of {queue!r}: try again when it is done")
-
-
-async def peek(connection: Connection, queue: str, limit: int) -> list[Message]:
-    """Implements ``Broker.peek``. Raises MissingQueue."""
-    await topology.counts(connection, queue)
-    urgent = await _first(connection, topology.urgent(queue), limit)
-    return urgent + await _first(connection, queue, limit - len(urgent))
-
-
-async def delete_ready(connection: Connection, queue: str, which: Callable[[Message], bool]) -> int:
-    """Deletes the events that ``which`` selects among those that ``peek`` can show, and returns their number. No
-    consumer can get one of them in between."""
-    deleted = 0
-
-    def choose(event: Message) -> bool:
-        nonlocal deleted
-        deleted += (is_chosen := which(event))
-        return is_chosen
-
-    for name in (topology.urgent(queue), queue):
-        await _first(connection, name, MAX_PEEKED, choose)
-    return deleted
-
-
-async def _first(
-    connection: Connection, queue: str, limit: int, delete: Callable[[Message], bool] = lambda _: False
-) -> list[Message]:
-    """Returns the first ``limit`` events of a RabbitMQ queue. They stay there, unless ``delete`` selects them."""
-    ready, consumers = await connection.counts(queue) or (0, 0)
-    wanted = min(limit, ready, 65_535)
-    if wanted <= 0:
-        return []
-    browser = await Browser.on(connection, queue, wanted)
-    taken: list[tuple[int, Message]] = []
-    while len(taken) < wanted and (page := await browser.page(wanted)):
-        taken += _decoded(page)
-    if deleted := {tag for tag, message in taken if delete(message)}:
-        for tag in sorted(deleted):
-            browser.channel.ack(tag)
-        await browser.stop()
-        taken += _decoded(await browser.page(timeout=0))  # the acknowledgements have made room for these
-    marked = [(tag, message) for tag, message in taken if h.marked(message.headers) and tag not in deleted]
-    if marked:
-        # A redelivery would count against a suspect, so a copy replaces it. If that fails, it is requeued.
-        await browser.stop()  # or the copies would come here
-        confirms = await ConfirmChannel.on(connection)
-        with suppress(BrokerError):
-            await confirmed(
-                [
-                    browser.replace(tag, partial(confirms.republish, each, each.headers, topology.EXCHANGE, queue))
-                    for tag, each in marked
-                ]
-            )
-    await browser.channel.close()
-    await _until_requeued(connection, queue, consumers)
-    return [message for _, message in taken[:wanted]]
-
-
-def _decoded(page: list[Delivered]) -> list[tuple[int, Message]]:
-    return [(tag, messages.decode(properties, body)[0]) for tag, properties, body, _, _ in page]

@@ -126,14 +126,17 @@ class ConfirmChannel:
     async def republish(self, message: Message, headers: Headers, exchange: str, key: str) -> None:
         """Publishes a copy with these headers, truncating long texts to fit, and waits for the confirm. Only then may
         the original be acknowledged. Raises TooLarge, Refused if the queue is full, or another BrokerError."""
+        properties = messages.encode_shortened(message, headers, self.channel.connection.max_properties)
+        await self.send(message.id, exchange, key, properties, message.body)
+
+    async def send(self, event_id: str, exchange: str, key: str, properties: bytes, body: bytes) -> None:
+        """Does what ``republish`` does, with properties that are already encoded."""
         if not self.open:
             raise BrokerError(self.end)
-        limit = self.channel.connection.max_body
-        if limit is not None and len(message.body) > limit:
-            raise TooLarge(_too_large(len(message.body), limit))
         connection = self.channel.connection
-        properties = messages.encode_shortened(message, headers, connection.max_properties)
-        copy = _Copy(message.id, exchange, key, properties, message.body, outcome=connection.loop.create_future())
+        if connection.max_body is not None and len(body) > connection.max_body:
+            raise TooLarge(_too_large(len(body), connection.max_body))
+        copy = _Copy(event_id, exchange, key, properties, body, outcome=connection.loop.create_future())
         with self.lock:
             connection.write(self.frames([copy]))
         outcome = await copy.outcome

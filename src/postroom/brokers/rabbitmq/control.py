@@ -1,6 +1,7 @@
 """Administrative operations on queues. Each runs on a temporary connection."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
@@ -9,12 +10,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from postroom.brokers.base import Figures, MoveCallback, SweepAction
 from postroom.errors import BrokerError
 from postroom.threads import on_new_loop
-from postroom.wire.message import Message
 
-from . import delays, notices, starts, suspects, topology
+from . import dead_letters, delays, notices, readers, starts, suspects, topology
 from .amqp.connection import Connection
-from .browse import visit
-from .delayed_events import due_in
+from .browse import Seen, visit
+from .delayed_events import due_in, visit_unroutable
+from .rotation import CarefulReader
 
 if TYPE_CHECKING:
     from .management import Sample
@@ -74,9 +75,9 @@ async def _ask(connection: Connection, queue: str, declared: set[str]) -> Figure
     found = await targets(connection, queue)
     if queue not in declared:
         await topology.check_queue(connection, queue)
-    letters = await connection.counts(topology.dead(queue))
+    letters = await readers.count(connection, topology.dead(queue))
     if letters is not None:  # else it was deleted, and the next dead letter creates it again
-        found[topology.dead(queue)] = letters
+        found[topology.dead(queue)] = letters, 0
         if queue not in declared:
             await topology.dead_queue(queue).check(connection)
             declared.add(queue)
@@ -93,7 +94,9 @@ def sampled(samples: "Mapping[str, Sample]", queue: str, paused: bool) -> Figure
     }
     if queue not in own or topology.dead(queue) not in own or any(sample.ready is None for sample in own.values()):
         return None
-    return _figures(queue, {name: (each.ready or 0, each.consumers or 0) for name, each in own.items()}, paused)
+    found = {name: (each.ready or 0, each.consumers or 0) for name, each in own.items()}
+    found[topology.dead(queue)] = own[topology.dead(queue)].total, 0
+    return _figures(queue, found, paused)
 
 
 def _figures(queue: str, found: Mapping[str, tuple[int, int]], paused: bool) -> Figures:
@@ -133,21 +136,22 @@ async def purge(connection: Connection, queue: str) -> int:
         return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
 
 
-async def move_out(connection: Connection, queue: str, receive: MoveCallback) -> None:
+async def move_out(connection: Connection, reader: CarefulReader, queue: str, receive: MoveCallback) -> None:
     """Implements ``Broker.move_out``, for the events that exist when it starts."""
 
-    async def take(
-        due: Callable[[str, Message], int | None], dead: bool, page: list[tuple[str, Message]]
-    ) -> list[SweepAction]:
-        events = [(due(key, event), event) for key, event in page]
+    async def take(due: Callable[[Seen], float | None], dead: bool, page: list[Seen]) -> list[SweepAction]:
+        events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]
         for delay, group in groupby(events, lambda one: one[0]):
             if delay is not None:
                 await asyncio.to_thread(receive, [event for _, event in group], delay, dead)
         return [SweepAction.KEEP if delay is None else SweepAction.DROP for delay, _ in events]
 
+    def remaining(event: Seen) -> int:
+        return max(0, round((event.early or 0) - time.time()))
+
     for name in await targets(connection, queue):
-        await visit(connection, name, partial(take, lambda key, event: 0, False))
+        await visit(connection, name, partial(take, remaining, False), has_workers=True)
     for level in range(delays.RUNGS):  # lowest first, or events could move into the queue unseen
         await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level), False))
-    await visit(connection, delays.UNROUTABLE, partial(take, partial(due_in, queue, -1), False))
-    await visit(connection, topology.dead(queue), partial(take, lambda key, event: 0, True))
+    await visit_unroutable(connection, reader, partial(take, partial(due_in, queue, -1), False))
+    await visit(connection, topology.dead(queue), partial(take, lambda _: 0, True))

@@ -1,47 +1,47 @@
 """Sweeps a queue's dead letters, and imports dead letters from another broker."""
 
+import time
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
-from . import topology
+from . import due_times, messages, readers, topology
 from .amqp.connection import Connection
-from .browse import QueueLocked, confirmed, lock, visit
+from .browse import Seen, confirmed, lock
 from .confirms import ConfirmChannel
+from .rotation import CarefulReader, rotate
+
+REASONS: Final = {
+    "delivery_limit": "RabbitMQ dead-lettered it: it was delivered more often than a policy's delivery-limit allows",
+    "expired": "RabbitMQ dead-lettered it: it waited for longer than a policy's message-ttl or its expiration allows",
+    "maxlen": "RabbitMQ dead-lettered it: a policy's max-length or max-length-bytes left no room in its queue",
+}
 
 
 async def sweep(
-    connection: Connection, queue: str, judge: Callable[[Message], SweepAction]
+    connection: Connection, reader: CarefulReader, queue: str, judge: Callable[[Message], SweepAction]
 ) -> dict[SweepAction, int]:
     """Implements ``Broker.sweep_dead``. Skips dead letters that arrive during the sweep. Only one program can sweep a
-    queue at a time, so this waits up to ``LOCK_TIMEOUT`` for another sweep to end."""
+    queue at a time, so this waits for another sweep to end."""
     await topology.declare_exchanges(connection)
     await topology.declare_queue(connection, queue)
-    await lock(connection, queue)
-    letters = topology.dead(queue)
+    await _lock(connection, queue)
     confirms = await ConfirmChannel.on(connection)
     actions = dict.fromkeys(SweepAction, 0)
     urgent: dict[str, bool] = {}  # by queue or shard: whether it has an urgent queue
 
-    async def check_exclusive(own: int) -> None:
-        """Raises QueueLocked if another program consumes the dead letters. Not every account can take the lock, and
-        RabbitMQ does not enforce exclusive consumers on quorum queues."""
-        _, consumers = await connection.counts(letters) or (0, 0)
-        if consumers > own:
-            raise QueueLocked(queue)
-
-    async def decide(page: list[tuple[str, Message]]) -> list[SweepAction]:
-        if not any(actions.values()):
-            await check_exclusive(1)
-        decided = [judge(letter) for _, letter in page]
+    async def decide(page: list[Seen]) -> list[SweepAction]:
+        decided = [judge(with_reason(letter)) for letter in page]
         for action in (SweepAction.KEEP, SweepAction.DROP):
             actions[action] += decided.count(action)
         return decided
 
-    async def requeue(_: str, letter: Message) -> None:
+    async def requeue(event: Seen) -> None:
+        letter = event.message
         target = topology.target(queue, letter.headers)
         if h.urgent(letter.headers):
             if target not in urgent:
@@ -51,9 +51,8 @@ async def sweep(
         actions[SweepAction.REQUEUE] += 1
 
     try:
-        await check_exclusive(0)
-        await visit(connection, letters, decide, requeue)
-    except QueueLocked:
+        await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, decide, requeue)
+    except readers.QueueLocked:
         raise
     except BrokerError as error:
         raise BrokerError(
@@ -61,6 +60,60 @@ async def sweep(
             f" {actions[SweepAction.REQUEUE]} were requeued and {actions[SweepAction.DROP]} dropped; the others stay"
         ) from error
     return actions
+
+
+async def _lock(connection: Connection, queue: str) -> None:
+    try:
+        await lock(connection, queue)
+    except readers.QueueLocked as error:
+        raise readers.QueueLocked(topology.dead(queue)) from error
+
+
+def with_reason(letter: Seen) -> Message:
+    """Returns a dead letter, to which it adds the reason if RabbitMQ itself has dead-lettered it."""
+    headers = letter.message.headers
+    if h.REASON not in headers and (reasons := messages.death_reasons(letter.properties)) and reasons[0] in REASONS:
+        headers[h.REASON] = REASONS[reasons[0]]
+    return letter.message
+
+
+async def put_back(connection: Connection, name: str, events: list[Seen]) -> list[Seen]:
+    """Moves those of these events back to the RabbitMQ queue ``name`` that its delivery limit has made dead letters.
+    They are unchanged. Returns the others."""
+    queue = topology.queue_of(name)
+    await _lock(connection, queue)
+    confirms = await ConfirmChannel.on(connection)
+    others, chosen = {event.tag: event for event in events}, {}
+    tags: dict[object, list[int]] = {}
+    for event in events:
+        tags.setdefault(_identity(event), []).append(event.tag)
+
+    async def decide(page: list[Seen]) -> list[SweepAction]:
+        for letter in page:
+            if tags.get(_identity(letter)) and messages.death_reasons(letter.properties)[:1] == ["delivery_limit"]:
+                chosen[letter.tag, letter.message.id] = others.pop(tags[_identity(letter)].pop(0))
+        return [SweepAction.REQUEUE if (each.tag, each.message.id) in chosen else SweepAction.KEEP for each in page]
+
+    async def publish(letter: Seen) -> None:
+        event = chosen[letter.tag, letter.message.id]
+        await due_times.put_back(confirms, event.message, event.message.headers, name, event.early)
+
+    await rotate(connection, topology.dead(queue), topology.EXCHANGE, decide, publish)
+    return list(others.values())
+
+
+def _identity(event: Seen) -> object:
+    return (event.message.id if event.named else ""), event.message.body
+
+
+async def purge(connection: Connection, queue: str) -> int:
+    """Implements ``Broker.purge_dead``. It waits for readers, because a purge spares the letters that they hold."""
+    dead = topology.dead(queue)
+    await topology.counts(connection, dead)
+    await _lock(connection, queue)
+    await readers.wait_for_turn(connection, dead, time.monotonic() + readers.TIMEOUT)
+    async with await connection.channel() as channel:
+        return int((await channel.call("queue_purge", queue=dead)).message_count)
 
 
 async def add_dead(connection: Connection, queue: str, letters: Sequence[Message]) -> None:

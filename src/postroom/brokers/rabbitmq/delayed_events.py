@@ -10,17 +10,17 @@ from postroom.errors import Unsupported
 from postroom.wire import headers as h
 from postroom.wire.message import Message
 
-from . import delays, topology
+from . import delays, due_times, topology
 from .amqp.connection import Connection, NotPermitted
-from .browse import Judge, lock, visit
+from .browse import Judge, Seen, lock, visit
 from .confirms import ConfirmChannel
+from .rotation import CarefulReader
 
 
 async def delayed(
-    connection: Connection, queue: str, which: Callable[[Message], bool] = lambda _: True
+    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool] = lambda _: True
 ) -> list[tuple[float, Message]]:
-    """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first. A
-    retry does not record when its delay began, so it may be due earlier."""
+    """Returns the delayed events that ``which`` selects, each with the seconds until it is due, soonest first."""
     found: dict[str, tuple[float, Message]] = {}
 
     def note(seconds: float, event: Message) -> SweepAction:
@@ -28,17 +28,21 @@ async def delayed(
             found[event.id] = seconds, event
         return SweepAction.KEEP
 
-    await _visit_delayed(connection, queue, note)
+    await _visit_delayed(connection, reader, queue, note)
     return sorted(found.values(), key=lambda one: one[0])
 
 
-async def cancel_delayed(connection: Connection, queue: str, event_id: str) -> bool:
+async def cancel_delayed(connection: Connection, reader: CarefulReader, queue: str, event_id: str) -> bool:
     """Deletes this event if it is delayed, and returns whether it was."""
-    return await delete_delayed(connection, queue, lambda event: event.id == event_id, only_one=True) > 0
+    return await delete_delayed(connection, reader, queue, lambda event: event.id == event_id, only_one=True) > 0
 
 
 async def delete_delayed(
-    connection: Connection, queue: str, which: Callable[[Message], bool], only_one: bool = False
+    connection: Connection,
+    reader: CarefulReader,
+    queue: str,
+    which: Callable[[Message], bool],
+    only_one: bool = False,
 ) -> int:
     """Deletes the delayed events that ``which`` selects, and returns their number."""
     deleted = 0
@@ -48,11 +52,13 @@ async def delete_delayed(
         deleted += (is_chosen := which(event))
         return SweepAction.DROP if is_chosen else SweepAction.KEEP
 
-    await _visit_delayed(connection, queue, decide, lambda: only_one and deleted > 0)
+    await _visit_delayed(connection, reader, queue, decide, lambda: only_one and deleted > 0)
     return deleted
 
 
-async def make_due(connection: Connection, queue: str, which: Callable[[Message], bool]) -> int:
+async def make_due(
+    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
+) -> int:
     """Implements ``Broker.make_due`` by rejecting the events in each delay queue. RabbitMQ dead-letters them as if
     they had expired, so no copies are needed, and a crash can neither lose nor duplicate an event."""
     chosen: dict[str, int | None] = {}  # by id: the event's generation
@@ -64,12 +70,13 @@ async def make_due(connection: Connection, queue: str, which: Callable[[Message]
         # An event with another generation has run meanwhile, and waits for its next attempt.
         return SweepAction.REQUEUE if chosen[event.id] == generation else SweepAction.KEEP
 
-    await _visit_delayed(connection, queue, decide)
+    await _visit_delayed(connection, reader, queue, decide)
     return sum(generation is not None for generation in chosen.values())
 
 
 async def _visit_delayed(
     connection: Connection,
+    reader: CarefulReader,
     queue: str,
     judge: Callable[[float, Message], SweepAction],
     is_done: Callable[[], bool] = lambda: False,
@@ -78,17 +85,17 @@ async def _visit_delayed(
     the highest delay queue, because events move down, and so may see an event twice. Visits ``UNROUTABLE`` last."""
     coming: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
 
-    async def decide(level: int, page: list[tuple[str, Message]]) -> list[SweepAction]:
+    async def decide(level: int, page: list[Seen]) -> list[SweepAction]:
         decided = []
-        for key, event in page:
+        for event in page:
             if is_done():
                 break
-            seconds = due_in(queue, level, key, event)
-            action = SweepAction.KEEP if seconds is None else judge(seconds, event)
+            seconds = due_in(queue, level, event)
+            action = SweepAction.KEEP if seconds is None else judge(seconds, event.message)
             decided.append(action)
-            coming[level].discard(event.id)
+            coming[level].discard(event.message.id)
             if action is SweepAction.REQUEUE:
-                coming[delays.next_level(key, level)].add(event.id)
+                coming[delays.next_level(event.key, level)].add(event.message.id)
         return decided
 
     try:
@@ -96,7 +103,7 @@ async def _visit_delayed(
             await visit(connection, delays.rung(level), partial(decide, level), awaited=coming[level])
             if is_done():
                 return
-        await visit_unroutable(connection, partial(decide, -1))
+        await visit_unroutable(connection, reader, partial(decide, -1), at_once=True)
     except NotPermitted as error:
         raise Unsupported(
             f"this account may not read RabbitMQ's delay queues ({error}): give it the permission to read "
@@ -104,29 +111,38 @@ async def _visit_delayed(
         ) from error
 
 
-async def visit_unroutable(connection: Connection, judge: Judge) -> None:
-    """Visits the events in ``UNROUTABLE``. Requeueing one publishes it to its own queue. Raises BrokerError, also if
-    that queue is still missing."""
+async def visit_unroutable(
+    connection: Connection, reader: CarefulReader, judge: Judge, at_once: bool = False
+) -> None:
+    """Visits the events in ``UNROUTABLE``. Requeueing one publishes it to its own queue, for when it is due or
+    ``at_once``. Raises BrokerError, also if that queue is still missing."""
     if not await delays.count_unroutable(connection):
         return
     await lock(connection, delays.UNROUTABLE)
     confirms = await ConfirmChannel.on(connection)
-    await visit(
-        connection,
-        delays.UNROUTABLE,
-        judge,
-        lambda key, event: confirms.republish(event, event.headers, topology.EXCHANGE, queue_in(key)),
-    )
+
+    async def requeue(event: Seen) -> None:
+        message, moment = event.message, None if at_once else event.early
+        await due_times.put_back(confirms, message, message.headers, queue_in(event.key), moment)
+
+    await reader.visit(connection, delays.UNROUTABLE, delays.UNROUTABLE, judge, requeue)
 
 
-async def without_queue(connection: Connection) -> dict[str, int]:
+async def without_queue(connection: Connection, reader: CarefulReader) -> dict[str, int]:
+    """Implements ``Broker.without_queue``. Monitoring calls it again and again, so it only counts the events, under
+    the name ``UNROUTABLE``, if reading them could do harm."""
+    waiting = await delays.count_unroutable(connection)
+    if not waiting:
+        return {}
+    if await reader.risk(delays.UNROUTABLE, delays.UNROUTABLE):
+        return {delays.UNROUTABLE: waiting}
     found: Counter[str] = Counter()
 
-    async def count(page: list[tuple[str, Message]]) -> list[SweepAction]:
-        found.update(queue_in(key) for key, _ in page)
+    async def count(page: list[Seen]) -> list[SweepAction]:
+        found.update(queue_in(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
-    await visit_unroutable(connection, count)
+    await visit_unroutable(connection, reader, count)
     return dict(found)
 
 
@@ -135,15 +151,12 @@ def queue_in(key: str) -> str:
     return topology.queue_of(delays.destination(key))
 
 
-def due_in(queue: str, level: int, key: str, message: Message) -> int | None:
+def due_in(queue: str, level: int, event: Seen) -> int | None:
     """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
-    another queue. This follows from its publish time and the total delay in its routing key. A retry does not record
-    when its delay began, so it gets the longest time that may be left."""
-    if queue_in(key) != queue:
+    another queue. A retry of an earlier version lacks its due time, and gets the longest time that may be left."""
+    if queue_in(event.key) != queue:
         return None
-    if level < 0:
-        return 0
-    digits = key.split(".", delays.RUNGS)[:-1]
-    if h.GENERATION in message.headers:
-        return int("".join(digits[-level - 1 :]), 2)
-    return max(0, round(message.published + int("".join(digits), 2) - time.time()))
+    moment = event.early if level < 0 else due_times.due(event.routing_key, event.properties, event.message)
+    if moment is not None:
+        return max(0, round(moment - time.time()))
+    return int((delays.delay_of(event.routing_key) or 0) % 2 ** (level + 1))

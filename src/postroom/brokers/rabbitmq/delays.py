@@ -14,12 +14,14 @@ waits until its queue exists again: see ``unroutable``.
 """
 
 import math
+import re
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from postroom.errors import BrokerError, Unsupported
 
+from . import readers
 from .amqp.connection import ChannelClosed, Connection, NotPermitted
 from .declaring import PRECONDITION_FAILED, QUORUM, Declaration, declare_all, exchange, probably_exists, queue
 
@@ -33,6 +35,8 @@ UNROUTABLE: Final = LADDER + "unroutable"
 """The name of the queue, and of its exchange, for events whose own queue was missing when they became due."""
 FREED: Final = exchange(LADDER + "freed", "fanout")
 """A marker exchange. If it exists, no events of a version without ``KNOWN`` are stuck in the delay queues."""
+
+_DIGITS: Final = re.compile(rb"(?:[01]\.){%d}" % RUNGS)
 
 
 def rung(level: int) -> str:
@@ -48,6 +52,11 @@ def route(queue: str, delay: float) -> tuple[str, str]:
         raise Unsupported(f"a delay of {delay:,.0f} seconds is too long: {MAX_DELAY:,} (388 days) is the longest")
     digits = ".".join(f"{seconds:0{RUNGS}b}")
     return rung(seconds.bit_length() - 1), f"{digits}.{word(queue)}"
+
+
+def delay_of(key: bytes) -> int | None:
+    """Returns the delay that a routing key spells, or None if it is not that of a delayed event."""
+    return int(key[: 2 * RUNGS : 2], 2) if _DIGITS.match(key) else None
 
 
 def next_level(key: str, level: int) -> int:
@@ -166,17 +175,16 @@ async def count(connection: Connection) -> int:
     """Returns the number of events in the delay queues and in ``UNROUTABLE``."""
     total = await count_unroutable(connection) or 0
     for level in range(RUNGS):
-        counts = await connection.counts(rung(level))
-        if counts is None:  # they are declared lowest first, so there are no higher ones either
+        waiting = await readers.count(connection, rung(level))
+        if waiting is None:  # they are declared lowest first, so there are no higher ones either
             break
-        total += counts[0]
+        total += waiting
     return total
 
 
 async def count_unroutable(connection: Connection) -> int | None:
     """Returns the number of events in ``UNROUTABLE``, or None if it is missing or this account may not ask."""
     try:
-        counts = await connection.counts(UNROUTABLE)
+        return await readers.count(connection, UNROUTABLE)
     except NotPermitted:
         return None
-    return None if counts is None else counts[0]

@@ -33,6 +33,11 @@ class Sample(Struct, frozen=True):
     consumers: int | None
     rate: float | None
 
+    @property
+    def total(self) -> int:
+        """The number of events, including those that a consumer or a reader holds."""
+        return (self.ready or 0) + (self.in_hand or 0)
+
 
 class Management:
     """The API at ``url``, such as ``http://mq1:15672`` or ``https://user@mq1``. The user and password default to the
@@ -72,6 +77,14 @@ class Management:
             samples = {name: _sample(row) for name, row in self.rows("queues", columns).items()}
             self._samples = time.monotonic(), samples
         return samples
+
+    def has_delivery_limit(self, name: str) -> bool | None:
+        """Returns whether a policy limits the deliveries of this RabbitMQ queue. Returns None if the API does not
+        know the queue's policy yet. Raises BrokerError."""
+        queue = quote(self.names.full(name), safe="")
+        row = self._get(f"/api/queues/{self._vhost}/{queue}?columns=effective_policy_definition")
+        policy = row.get("effective_policy_definition") if isinstance(row, dict) else None
+        return None if policy is None else "delivery-limit" in policy
 
     def paused(self) -> set[str]:
         """Returns the names of the paused queues. Raises BrokerError."""

@@ -5,13 +5,14 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from postroom.wire.headers import CORRELATION, OURS, REPLY_TO, TEXTS, without_middle
+from postroom.wire.headers import CORRELATION, OURS, REPLY_TO, TEXTS, moment, without_middle
 from postroom.wire.message import RESERVED, Header, Headers, Message, new_id
 from postroom.wire.reply import Reply
 
 from .amqp import tables
 
 PUBLISHED: Final = "postroom-published"  # the property `timestamp` has whole seconds only
+DUE: Final = "postroom-due"  # seconds since the epoch: see ``due_times``
 RETURNS: Final = "x-delivery-count"
 RETURNED: Final = "postroom-returned"  # this is the copy of a redelivered event: see ``adopted``
 
@@ -28,6 +29,7 @@ _FLAGS = struct.Struct(">H")
 _SECONDS = struct.Struct(">Q")
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = 1 << 15, 1 << 14, 1 << 13, 1 << 12, 1 << 11
 _CORRELATION_ID, _REPLY_TO, _EXPIRATION, _MESSAGE_ID, _TIMESTAMP = 1 << 10, 1 << 9, 1 << 8, 1 << 7, 1 << 6
+_USER_ID = 1 << 4
 _SENT = _FLAGS.pack(_CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _MESSAGE_ID | _TIMESTAMP)
 _SENT_WITH_REPLY_TO = _FLAGS.pack(
     _CONTENT_TYPE | _HEADERS | _DELIVERY_MODE | _CORRELATION_ID | _REPLY_TO | _MESSAGE_ID | _TIMESTAMP
@@ -111,12 +113,37 @@ def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
         event_id, headers, seconds = "", {}, None
     returns = headers.get(RETURNS, 0)
     returns = (returns if isinstance(returns, int) else 0) + (headers.pop(RETURNED, None) is True)
+    headers.pop(DUE, None)
     published = headers.pop(PUBLISHED, None)
     if not isinstance(published, float) or not abs(published) < 2**53:
         published = time.time() if seconds is None else float(seconds)
     kept = {name: value for name, value in headers.items() if not name.startswith(_BROKER_HEADERS)}
     message = Message(id=event_id or new_id(), body=body, headers=kept, published=published)
     return message, returns, bool(event_id)
+
+
+def due(properties: bytes) -> float | None:
+    """Returns the header ``DUE``, which ``decode`` leaves out."""
+    try:
+        return moment(_read(properties)[1], DUE)
+    except (ValueError, IndexError, struct.error):
+        return None
+
+
+def death_reasons(properties: bytes) -> list[str]:
+    """Returns why RabbitMQ has dead-lettered the message, the latest reason first: "expired", "rejected", "maxlen" or
+    "delivery_limit"."""
+    if b"x-death" not in properties:
+        return []
+    try:
+        return [str(death["reason"]) for death in tables.nested_headers(properties)["x-death"]]
+    except Exception:  # noqa: BLE001 - other programs may send anything
+        return []
+
+
+def can_publish_again(properties: bytes) -> bool:
+    """Returns whether RabbitMQ would accept these properties from any account, and route them only by their key."""
+    return not _FLAGS.unpack_from(properties)[0] & _USER_ID and b"\x02CCA" not in properties
 
 
 def decode_reply(properties: bytes, body: bytes) -> tuple[str, Reply]:

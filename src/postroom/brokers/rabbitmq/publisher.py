@@ -111,7 +111,11 @@ def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) 
     call = Call(queue, delay > 0, keys, deadline, len(window), gate())
     exchange, key = delays.route(queue, delay) if delay > 0 else (topology.EXCHANGE, queue)
     encode = messages.encode
-    call.items = [Item(message.id, exchange, key, encode(message), message.body, call=call) for message in window]
+    due = {messages.DUE: time.time() + delay} if delay > 0 else None
+    call.items = [
+        Item(each.id, exchange, key, encode(each, due and each.headers | due), each.body, call=call)
+        for each in window
+    ]
     if keys:
         for item, message in zip(call.items, window, strict=True):
             item.key = topology.target(key, message.headers)

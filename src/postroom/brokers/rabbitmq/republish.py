@@ -5,6 +5,7 @@ connection keeps the acknowledgements flowing.
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -14,7 +15,7 @@ from postroom.errors import BrokerError, SettingsError
 from postroom.wire.message import Headers
 from postroom.wire.reply import Reply
 
-from . import delays, topology
+from . import delays, messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import backoffs, log
@@ -46,6 +47,8 @@ class Republisher:
         Refused if the queue is full, because an event that waited here for room would block other deliveries.
         """
         exchange, key = delays.route(target, delay) if delay > 0 else (topology.EXCHANGE, target)
+        if delay > 0:
+            headers = {**headers, messages.DUE: time.time() + delay}
         first = exchange if delay > 0 else target
         subscription, tag = delivery.tag.subscription, delivery.tag
         backoff = backoffs()

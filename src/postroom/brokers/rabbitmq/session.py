@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -248,6 +249,19 @@ class RabbitMQSession(Session):
         except (Refused, ValueError):  # it runs uncounted, which is better than not at all
             if delivery.tag.subscription.holds(delivery.tag):
                 self.arrived([delivery])
+
+    def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
+        """Returns an event that has arrived early to the delay queues: see ``due_times``."""
+        if not self._closing and self._without_cancelled([delivery]):
+            self._withhold(self._copying.start(self._wait_again(delivery, due, is_crowded_out)))
+
+    async def _wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None:
+        if is_crowded_out:  # its copy will push out another event, which must not become a busy loop
+            await asyncio.sleep(FULL_QUEUE_DELAY)
+        try:
+            await self.reschedule(delivery, delivery.message.headers, max(0.0, due - time.time()))
+        except (Refused, ValueError) as error:
+            self._republisher.reject(delivery, error)
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
         for subscription, tags in _by_subscription(deliveries).items():

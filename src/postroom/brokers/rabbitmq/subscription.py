@@ -12,7 +12,7 @@ from postroom.brokers.session import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
 from postroom.wire import headers as h
 
-from . import adopted, messages, topology
+from . import adopted, delays, due_times, messages, topology
 from .amqp import frames
 from .amqp.connection import Channel, Connection, NoAnswer, NotPermitted
 from .amqp.frames import Delivered
@@ -59,6 +59,7 @@ class Owner(Protocol):
     def give_back(self, deliveries: Sequence[Delivery]) -> None: ...
     def move_into_shard(self, delivery: Delivery) -> None: ...
     def count_return(self, delivery: Delivery) -> None: ...
+    def wait_again(self, delivery: Delivery, due: float, is_crowded_out: bool) -> None: ...
     def realign(self, subscription: "Subscription") -> None: ...
     def taken_back(self, subscription: "Subscription", channel: Channel, why: str) -> None: ...
     async def count(self, connection: Connection, queue: str) -> tuple[int, int]: ...
@@ -307,9 +308,12 @@ class Subscription:
             return
         self._acks.delivered([each[0] for each in taken])
         deliveries = []
-        for tag, properties, body, _, redelivered in taken:
+        for tag, properties, body, key, redelivered in taken:
             message, returns, named = messages.decode(properties, body)
             delivery = Delivery(self.events_of, message, returns, Tag(self, channel, tag), named)
+            if len(key) > 2 * delays.RUNGS and (due := due_times.if_early(key, properties, message)):
+                self._session.wait_again(delivery, due, "maxlen" in messages.death_reasons(properties))
+                continue
             if self.is_near_limit(delivery):
                 self._session.count_return(delivery)
                 continue

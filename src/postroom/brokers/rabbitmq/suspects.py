@@ -41,7 +41,7 @@ class SuspectNotes:
 
     def __init__(self, connect: Connect) -> None:
         self._connect = connect
-        self._reading = asyncio.Lock()  # a reader holds the notes, so a second one would see none
+        self._reading = asyncio.Lock()
 
     async def write(self, delivery: Delivery) -> bool:
         """Notes that this event is about to run alone. Returns False, and logs why, if that fails."""
@@ -61,8 +61,8 @@ class SuspectNotes:
         account may not use notes, because an event that kills consumers must still be buried."""
         noted: set[str] = set()
 
-        async def collect(notes: list[tuple[str, Message]]) -> list[SweepAction]:
-            noted.update(note.id for _, note in notes)
+        async def collect(notes: list[browse.Seen]) -> list[SweepAction]:
+            noted.update(note.message.id for note in notes)
             return [SweepAction.KEEP] * len(notes)
 
         try:

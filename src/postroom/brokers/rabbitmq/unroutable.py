@@ -15,15 +15,15 @@ from typing import Final
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, SettingsError
 from postroom.policy.retry import backoff
-from postroom.wire.message import Message
 
 from . import delays
 from .amqp.connection import Connection
-from .browse import IDLE_TIMEOUT, lock, visit
+from .browse import IDLE_TIMEOUT, Seen, lock, visit
 from .confirms import ConfirmChannel
 from .connecting import log
 from .declaring import QUORUM, declare_all, queue
 from .delayed_events import queue_in, visit_unroutable
+from .rotation import CarefulReader
 
 Connect = Callable[[str], Awaitable[Connection]]
 
@@ -58,7 +58,7 @@ async def recover(
                 waiting = await delays.count_unroutable(connection)
                 if waiting and (waiting, mine) != done:
                     async with await connect("unroutable events") as other:
-                        await visit_unroutable(other, partial(_requeue_own, mine))
+                        await visit_unroutable(other, CarefulReader(connect), partial(_requeue_own, mine))
                     done = await delays.count_unroutable(connection), mine
         except FAILURES as error:
             log.warning("delayed events whose queue exists again are not in it yet: %s; trying again", error)
@@ -66,8 +66,8 @@ async def recover(
         await asyncio.sleep(random.uniform(0.5, 1.5) * backoff(misses + 1, CHECK_INTERVAL, 1.0, MAX_CHECK_INTERVAL))
 
 
-async def _requeue_own(queues: set[str], page: list[tuple[str, Message]]) -> list[SweepAction]:
-    return [SweepAction.REQUEUE if queue_in(key) in queues else SweepAction.KEEP for key, _ in page]
+async def _requeue_own(queues: set[str], page: list[Seen]) -> list[SweepAction]:
+    return [SweepAction.REQUEUE if queue_in(event.key) in queues else SweepAction.KEEP for event in page]
 
 
 async def free(connection: Connection, connect: Connect) -> None:
@@ -98,8 +98,8 @@ async def _free(connection: Connection) -> None:
     interrupted = await CAUGHT.exists(connection)
     delayed: set[str] = set()
 
-    async def note(page: list[tuple[str, Message]]) -> list[SweepAction]:
-        delayed.update(delays.destination(key) for key, _ in page)
+    async def note(page: list[Seen]) -> list[SweepAction]:
+        delayed.update(delays.destination(event.key) for event in page)
         return [SweepAction.KEEP] * len(page)
 
     for level in range(delays.RUNGS):
@@ -112,19 +112,19 @@ async def _free(connection: Connection) -> None:
     missing: set[str] = set()
     until = time.monotonic() + DEAD_LETTER_RETRY
 
-    async def keep_missing(page: list[tuple[str, Message]]) -> list[SweepAction]:
+    async def keep_missing(page: list[Seen]) -> list[SweepAction]:
         """Requeues the events of missing queues. Drops the others, which are duplicates."""
         nonlocal until
-        names = {delays.destination(key) for key, _ in page} - kept
+        names = {delays.destination(event.key) for event in page} - kept
         if gone := {name for name in names if await connection.counts(name) is None}:
             missing.update(gone)
             until = max(until, time.monotonic() + CHECK_INTERVAL)
-        return [SweepAction.REQUEUE if delays.destination(key) in gone else SweepAction.DROP for key, _ in page]
+        return [SweepAction.REQUEUE if delays.destination(event.key) in gone else SweepAction.DROP for event in page]
 
-    async def keep(key: str, event: Message) -> None:
-        await confirms.republish(event, event.headers, delays.UNROUTABLE, key)
+    async def keep(event: Seen) -> None:
+        await confirms.republish(event.message, event.message.headers, delays.UNROUTABLE, event.key)
 
-    async def keep_all(page: list[tuple[str, Message]]) -> list[SweepAction]:
+    async def keep_all(page: list[Seen]) -> list[SweepAction]:
         return [SweepAction.REQUEUE] * len(page)
 
     if interrupted and await connection.find("exchange", SINCE_START) is None:

@@ -75,6 +75,8 @@ class Letters:
         known, now = self._summaries.get(queue), time.monotonic()
         if known and now - known.at < (MAX_AGE if known.count == count else COOLDOWN_FACTOR * known.took):
             return known
+        if risk := self._broker.risk_of_sweeping(queue):
+            raise BrokerError(risk)
         summary = _Summary(count, now)
         self._broker.sweep_dead(queue, summary.add)
         summary.took = time.monotonic() - now

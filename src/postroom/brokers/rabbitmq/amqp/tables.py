@@ -2,6 +2,9 @@
 
 import struct
 from collections.abc import Mapping
+from typing import Any
+
+from pika import spec
 
 from postroom.wire.message import Header, Headers
 
@@ -64,6 +67,12 @@ _CODES = {"t": "?", "b": "b", "B": "B", "s": "h", "U": "h", "u": "H", "I": "i", 
 _CODES |= {"L": "q", "l": "q", "T": "q", "f": "f", "d": "d"}
 _FIXED = {ord(kind): struct.Struct(">" + code) for kind, code in _CODES.items()}
 _SIZED = b"SxAF"
+
+
+def nested_headers(properties: bytes) -> Mapping[str, Any]:
+    """Returns a message's headers with the arrays and tables that ``decode`` skips. It is slow, and raises whatever
+    pika raises for malformed data."""
+    return spec.BasicProperties().decode(properties).headers or {}
 
 
 def decode(data: bytes, offset: int) -> tuple[Headers, int]:

@@ -1,0 +1,206 @@
+"""Reads a queue that has no dead-letter exchange, without ever returning an event to it.
+
+RabbitMQ counts a returned event as redelivered, and deletes it when that count exceeds the queue's delivery limit. A
+policy can set a low limit, which AMQP does not reveal. So this reader replaces each event that it keeps by a
+confirmed copy. After a whole pass, the queue has the same events in the same order.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from postroom.brokers.base import Refused, SweepAction
+from postroom.errors import BrokerError
+from postroom.wire import headers as h
+
+from . import messages, readers
+from .amqp.connection import Connection, NotPermitted
+from .browse import PAGE_SIZE, PREFETCH, Browser, Copy, Judge, Seen, seen, settle, until_requeued, visit
+from .confirms import ConfirmChannel, TooLarge
+from .connecting import log
+
+BLOCKED_CHECK_INTERVAL: Final = 0.05
+MAX_RETURNS: Final = 100_000
+"""How often an event is returned to a queue without a policy. The queue's own delivery limit is ten times as high."""
+
+
+class CarefulReader:
+    """Decides how to read a queue that has no dead-letter exchange. ``has_limit`` tells whether a policy limits the
+    deliveries of a RabbitMQ queue, or returns None if that is unknown."""
+
+    def __init__(
+        self,
+        connect: Callable[[str], Awaitable[Connection]],
+        has_limit: Callable[[str], bool | None] = lambda _: None,
+    ) -> None:
+        self._connect = connect
+        self._has_limit = has_limit
+
+    async def visit(self, connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
+        """Does what ``browse.visit`` does. ``exchange`` routes the copies of kept events to the queue.
+
+        If it cannot publish, it raises BrokerError when a delivery limit is known. When that is unknown, it returns
+        the events and logs a warning: their delivery count shows only once their return can no longer be avoided."""
+        if not any(await connection.counts(queue) or ()):
+            return
+        has_limit = await asyncio.to_thread(self._has_limit, queue)
+        obstacle = None if has_limit is False else await self._obstacle(queue, exchange)
+        if has_limit is not False and obstacle is None:
+            await rotate(connection, queue, exchange, judge, copy)
+            return
+        if has_limit:
+            raise BrokerError(_risk(queue, obstacle, has_limit))
+        returns = 0
+
+        async def counting(page: list[Seen]) -> Sequence[SweepAction]:
+            nonlocal returns
+            returns = max(returns, *(event.returns for event in page))
+            return await judge(page)
+
+        try:
+            await visit(connection, queue, counting, copy)
+        finally:
+            if returns and obstacle:
+                log.warning("%s (deliveries so far: %d)", _risk(queue, obstacle, has_limit), returns + 1)
+        if returns > MAX_RETURNS and not await self._obstacle(queue, exchange):
+            await rotate(connection, queue, exchange, _keep, copy)
+
+    async def risk(self, queue: str, exchange: str) -> str | None:
+        """Returns why reading the queue could delete its events, or None if it is harmless."""
+        has_limit = await asyncio.to_thread(self._has_limit, queue)
+        obstacle = None if has_limit is False else await self._obstacle(queue, exchange)
+        return obstacle and _risk(queue, obstacle, has_limit)
+
+    async def _obstacle(self, queue: str, exchange: str) -> str | None:
+        """Returns why no copies can be published, if so. It publishes in a transaction that is rolled back, and on a
+        connection of its own, because an alarm blocks that."""
+        async with await self._connect("control") as connection:
+            channel = await connection.channel()
+            await channel.call("tx_select")
+            channel.publish(exchange, queue, b"null")
+            rollback = asyncio.ensure_future(channel.call("tx_rollback"))
+            while not connection.blocked and not rollback.done():
+                await asyncio.wait([rollback], timeout=BLOCKED_CHECK_INTERVAL)
+            if not rollback.done():
+                rollback.cancel()
+                connection.abort("RabbitMQ has an alarm")
+                return "RabbitMQ has an alarm"
+            try:
+                rollback.result()
+            except NotPermitted:
+                return f"this account may not write to the exchange {exchange!r}"
+        return None
+
+
+def _risk(queue: str, obstacle: str | None, has_limit: bool | None) -> str:
+    cause = f"{obstacle}, so each read of the RabbitMQ queue {queue!r} counts as a delivery of its events"
+    if has_limit:
+        return f"{cause}, and its policy's delivery-limit would delete them: read it when copies can be published"
+    return f"{cause}, which a policy with delivery-limit would delete: set management, so that Postroom can check"
+
+
+async def _keep(page: list[Seen]) -> list[SweepAction]:
+    return [SweepAction.KEEP] * len(page)
+
+
+async def rotate(connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
+    """Makes one pass. If ``judge`` raises, the remaining events are kept first. Raises BrokerError."""
+    until = time.monotonic() + readers.TIMEOUT
+    rotation = _Rotation(await ConfirmChannel.on(connection), queue, exchange, judge, copy)
+    while left := await readers.wait_for_turn(connection, queue, until):
+        browser = await Browser.on(connection, queue, min(left, PREFETCH))
+        if await browser.is_alone(queue):
+            await rotation.run(browser, left)
+            return
+        await rotation.retreat(browser)
+        await readers.pause()
+
+
+class _Rotation:
+    """One pass through a queue."""
+
+    def __init__(self, confirms: ConfirmChannel, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
+        self._connection = confirms.channel.connection
+        self._confirms = confirms
+        self._queue = queue
+        self._exchange = exchange
+        self._judge = judge
+        self._copy = copy
+        self._error: Exception | None = None
+        self._redelivered: set[int] = set()
+
+    async def run(self, first: Browser, left: int) -> None:
+        """Each consumer is cancelled before its events are acknowledged, so that none of them receives a copy."""
+        browsers = [first]
+        for browser in browsers:
+            wanted = min(left, PREFETCH)
+            events = seen(await browser.take(wanted))
+            await browser.stop()
+            left -= len(events)
+            if left and len(events) == wanted:  # at once, so that the queue never seems free to another reader
+                browsers.append(await Browser.on(self._connection, self._queue, min(left, PREFETCH)))
+            events = _by_burial(events)
+            for start in range(0, len(events), PAGE_SIZE):
+                page = events[start : start + PAGE_SIZE]
+                await self._settle(browser, page, await self._actions(page))
+        await until_requeued(self._connection, self._queue, 0)  # which shows that the acknowledgements have arrived
+        for browser in browsers:
+            await browser.channel.close()
+        if self._error is not None:
+            raise self._error
+
+    async def retreat(self, browser: Browser) -> None:
+        """Leaves the queue to a reader that has subscribed at the same moment."""
+        await browser.stop()
+        events = seen(await browser.page(timeout=0))
+        await self._settle(browser, events, [SweepAction.KEEP] * len(events))
+        await browser.channel.close()
+
+    async def _actions(self, page: list[Seen]) -> list[SweepAction]:
+        duplicates = {event.tag for event in page if self._is_duplicate(event)}
+        decided: Sequence[SweepAction] = []
+        if self._error is None:
+            try:
+                decided = await self._judge([event for event in page if event.tag not in duplicates])
+            except Exception as error:  # noqa: BLE001 - ``run`` raises it
+                self._error = error
+        rest = iter(decided)
+        return [SweepAction.DROP if event.tag in duplicates else next(rest, SweepAction.KEEP) for event in page]
+
+    def _is_duplicate(self, event: Seen) -> bool:
+        """Returns whether this is the copy of an event that a reader had not yet acknowledged when it died."""
+        if not event.redelivered and not self._redelivered:
+            return False
+        message = event.message
+        mark = hash((message.id, message.published, message.body, *sorted(map(str, message.headers.items()))))
+        if event.redelivered:
+            self._redelivered.add(mark)
+            return False
+        is_copy = mark in self._redelivered
+        self._redelivered.discard(mark)
+        return is_copy
+
+    async def _settle(self, browser: Browser, page: list[Seen], actions: Sequence[SweepAction]) -> None:
+        async def keep(event: Seen) -> None:
+            with suppress(Refused, TooLarge):  # the event then returns to the queue
+                await self._publish_again(event)
+                browser.ack(event.tag)
+
+        await settle(browser, page, actions, self._copy, keep)
+
+    async def _publish_again(self, event: Seen) -> None:
+        message, key = event.message, event.key if self._exchange == self._queue else self._queue
+        if event.named and messages.can_publish_again(event.properties):
+            await self._confirms.send(message.id, self._exchange, key, event.properties, message.body)
+        else:
+            await self._confirms.republish(message, message.headers, self._exchange, key)
+
+
+def _by_burial(events: list[Seen]) -> list[Seen]:
+    """Restores the order of dead letters, among which a letter that arrives during a pass gets too early a place."""
+    died, places = 0.0, {}
+    for event in events:
+        died = places[event.tag] = h.moment(event.message.headers, h.DIED) or died
+    return sorted(events, key=lambda event: places[event.tag])

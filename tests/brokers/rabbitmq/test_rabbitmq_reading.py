@@ -1,0 +1,193 @@
+"""Reading deletes no event and runs none early, whatever policy is set, and a reader never hides events silently."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+
+import pytest
+
+from postroom.brokers.base import Broker, EventState, SweepAction
+from postroom.brokers.rabbitmq import delays, readers
+from postroom.brokers.rabbitmq.amqp.connection import Connection
+from postroom.brokers.rabbitmq.broker import RabbitMQBroker
+from postroom.brokers.rabbitmq.browse import PREFETCH, Browser
+from postroom.errors import BrokerError
+from postroom.operate.listing import listing
+from postroom.operate.problems.finder import ProblemFinder
+from testbed.rabbit import RabbitNode
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import ids, letters, message, messages, new_queue
+
+pytestmark = pytest.mark.rabbitmq
+
+READS = 4
+LIMIT = '{"delivery-limit": 2}'
+
+
+class Host:
+    """A virtual host of one test, with a broker that has all permissions."""
+
+    def __init__(self, node: RabbitNode) -> None:
+        self.node = node
+        self.name = new_queue()
+        self.url = node.add_vhost(self.name)
+        self.broker = RabbitMQBroker(self.url, None)
+
+    def set_policy(self, definition: str, pattern: str = ".*") -> None:
+        words = [self.name, "all", pattern, definition.replace('"', '\\"')]
+        listed = ", ".join(f'<<"{word}">>' for word in words)
+        self.node.evaluate(f'ok = rabbit_policy:parse_set({listed}, 0, <<"queues">>, <<"tests">>)')
+
+    def read_only(self, management: str | None = None) -> RabbitMQBroker:
+        self.node.add_user(self.name, "secret")
+        self.node.set_permissions(self.name, self.name, "^$", "^$", ".*")
+        return RabbitMQBroker(self.url.replace("guest:guest", f"{self.name}:secret"), None, management)
+
+    def bury(self, count: int = 3) -> list[str]:
+        self.broker.add_dead("mails", sent := messages(count))
+        return ids(sent)
+
+
+@pytest.fixture
+def host(rabbit_node: RabbitNode) -> Iterator[Host]:
+    its = Host(rabbit_node)
+    yield its
+    its.broker.close()
+    rabbit_node.delete_vhost(its.name)
+
+
+@pytest.mark.parametrize("policy", ['{"delivery-limit": 1}', '{"delivery-limit": 2, "max-length": 3}'])
+def test_dead_letters_outlast_a_delivery_limit(host: Host, policy: str) -> None:
+    host.set_policy(policy)
+    buried = host.bury()
+    for _ in range(READS):
+        host.broker.browse("mails", EventState.DEAD, lambda _: True)  # which stops at the first
+        assert ids(letters(host.broker, "mails")) == buried
+
+
+def test_more_dead_letters_than_one_consumer_holds_keep_their_order(host: Host) -> None:
+    host.set_policy('{"delivery-limit": 1}')
+    buried = host.bury(PREFETCH + 100)
+    for _ in range(3):
+        assert ids(letters(host.broker, "mails")) == buried
+
+
+def test_ready_events_outlast_a_delivery_limit(host: Host) -> None:
+    host.set_policy(LIMIT)
+    host.broker.publish("mails", sent := messages(3), 0, PATIENCE)
+    for _ in range(READS):
+        assert sorted(ids(host.broker.peek("mails", 10))) == sorted(ids(sent))
+    figures = host.broker.figures("mails")
+    assert (figures.ready, figures.dead) == (3, 0)
+
+
+@pytest.mark.parametrize("policy", [LIMIT, '{"message-ttl": 100}'])
+def test_a_delayed_event_that_arrives_early_waits_again(host: Host, policy: str) -> None:
+    host.set_policy(policy, "delay")
+    with closing(Consumer(host.broker)) as consumer:
+        consumer.subscribe("mails", 10)
+        due = time.time() + 4
+        host.broker.publish("mails", [sent := message()], 4, PATIENCE)
+        for _ in range(READS):
+            host.broker.peek_delayed("mails", 10)
+        (delivery,) = consumer.next("mails", 1)
+        assert time.time() > due - 0.5
+        assert (delivery.message.id, delivery.message.headers) == (sent.id, sent.headers)
+
+
+def test_an_event_that_is_made_due_does_not_wait_again(host: Host) -> None:
+    host.broker.publish("mails", [sent := message()], 600, PATIENCE)
+    assert host.broker.make_due("mails", lambda _: True) == 1
+    with closing(Consumer(host.broker)) as consumer:
+        assert ids(consumer.take("mails", 1)) == [sent.id]
+
+
+def test_events_without_a_queue_outlast_a_delivery_limit(host: Host) -> None:
+    async def delete(connection: Connection) -> None:
+        await (await connection.channel()).call("queue_delete", queue="mails")
+
+    host.set_policy(LIMIT)
+    host.broker.publish("mails", messages(2), 2, PATIENCE)
+    host.broker._request(delete)
+    eventually(lambda: host.broker.without_queue() == {"mails": 2})
+    with closing(host.read_only()) as monitor:
+        for _ in range(READS):
+            assert monitor.without_queue() == {delays.UNROUTABLE: 2}
+            assert host.broker.without_queue() == {"mails": 2}
+
+
+def test_a_read_only_account_reads_dead_letters_and_is_warned(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+    buried = host.bury()
+    with closing(host.read_only()) as monitor:
+        for _ in range(READS):
+            assert ids(letters(monitor, "mails")) == buried
+    assert "this account may not write to the exchange 'postroom'" in caplog.text
+
+
+def test_dead_letters_are_read_during_an_alarm(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+    buried = host.bury()
+    host.node.set_memory("{absolute, 1000000}")
+    try:
+        eventually(lambda: host.broker.risk_of_sweeping("mails"))
+        for _ in range(2):
+            assert ids(letters(host.broker, "mails")) == buried
+    finally:
+        host.node.set_memory("0.6")
+    assert "RabbitMQ has an alarm" in caplog.text
+
+
+def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
+    host.set_policy(LIMIT)
+    buried = host.bury()
+    with closing(host.read_only()) as monitor:
+        for _ in range(READS):
+            problems = ProblemFinder(monitor).of_queues(listing(monitor, ["mails"], []))
+            assert any("may not write to the exchange" in problem.what for problem in problems)
+    assert ids(letters(host.broker, "mails")) == buried
+
+
+@pytest.mark.slow  # the API learns of a policy only when the queue next reports, every 20 seconds in the tests
+def test_the_management_api_tells_a_read_only_account_whether_it_may_read(host: Host) -> None:
+    def is_refused() -> bool:
+        return "its policy's delivery-limit" in (monitor.risk_of_sweeping("mails") or "")
+
+    buried = host.bury()
+    with closing(host.read_only(host.node.management_url.replace("//", "//guest:guest@"))) as monitor:
+        eventually(lambda: monitor.risk_of_sweeping("mails") is None)
+        assert ids(letters(monitor, "mails")) == buried
+        host.set_policy(LIMIT)
+        eventually(is_refused)
+        for _ in range(READS):
+            with pytest.raises(BrokerError, match="delivery-limit would delete them"):
+                letters(monitor, "mails")
+    assert ids(letters(host.broker, "mails")) == buried
+
+
+@pytest.mark.parametrize(
+    ("held", "act"),
+    [
+        (delays.rung(9), lambda broker: broker.cancel("mails", "any", running=False)),
+        (delays.rung(9), lambda broker: broker.cancel_many("mails", lambda _: True)),
+        (delays.rung(9), lambda broker: broker.make_due("mails", lambda _: True)),
+        (delays.rung(9), lambda broker: broker.move_out("mails", lambda *_: None)),
+        ("mails.dead", lambda broker: broker.sweep_dead("mails", lambda _: SweepAction.REQUEUE)),
+        ("mails.dead", lambda broker: broker.purge_dead("mails")),
+    ],
+    ids=["cancel", "erase", "retry", "move", "requeue", "purge"],
+)
+def test_events_that_another_reader_holds_are_not_reported_as_absent(
+    host: Host, monkeypatch: pytest.MonkeyPatch, held: str, act: Callable[[Broker], object]
+) -> None:
+    async def hold(connection: Connection) -> None:
+        browser = await Browser.on(connection, held, 1)
+        assert await browser.page(timeout=PATIENCE)
+        await browser.stop()  # a cancelled consumer still holds its events
+        with pytest.raises(BrokerError, match=f"another program is looking at the RabbitMQ queue '{held}'"):
+            act(host.broker)
+
+    monkeypatch.setattr(readers, "TIMEOUT", 0.2)
+    monkeypatch.setattr(readers, "COUNT_TIMEOUT", 0.2)
+    host.bury(1)
+    host.broker.publish("mails", [message()], 600, PATIENCE)
+    host.broker._request(hold)
