@@ -388,8 +388,8 @@ class Broker(ABC):
         PostroomError."""
 
     def hazards(self) -> "list[Hazard]":
-        """Returns what endangers the broker now, such as a full disk. It is called every few seconds, and stores
-        nothing. Raises BrokerError if the broker is unavailable."""
+        """Returns what endangers the broker now, such as a full disk. It is called every few seconds, and changes
+        no event. Raises BrokerError if the broker is unavailable."""
         return []
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":

@@ -17,7 +17,7 @@ from postroom.errors import BrokerError, PostroomError
 from postroom.operate import run_checks
 from postroom.operate.formatting import counted, span
 from postroom.operate.import_application import load
-from postroom.operate.problems import Problem, ProblemFinder, not_checked
+from postroom.operate.problems import Problem, ProblemFinder, not_checked, of_policies
 from postroom.operate.run_checks import CheckResult, Measure, Status, worst_first
 from postroom.policy.checks import Bounds, CheckState, Level
 from postroom.printable import safe, show
@@ -143,7 +143,7 @@ def _of_queues(args: Any) -> CheckResult:
     broker = broker_for(args)
     finder, listed = ProblemFinder(broker, bounds), run_checks.read(broker, args.names)
     if args.what == "problems":
-        found = finder.of_queues(listed) if args.names else finder.find(listed)
+        found = [*finder.of_queues(listed), *of_policies(broker)] if args.names else finder.find(listed)
         found = [each for each in found if not args.names or each.queue in ("", *args.names)]
         gaps = not_checked(None if args.names else broker)
         fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))

@@ -208,7 +208,7 @@ def queues(broker: Broker) -> Iterator[Finding]:
     if not names:
         yield warning("queues", "none is declared and none is known to exist", "name the application with --app")
     listed = in_broker(broker, names, starting=registry.assignments())
-    found = [each for each in ProblemFinder(broker).find(listed) if each.state not in OF_OUTBOXES]
+    found = [each for each in ProblemFinder(broker).find(listed) if not _is_reported(each)]
     for state in listed.queues:
         yield from _declared(state)
         if its := [each for each in found if each.subject == state.queue]:
@@ -218,6 +218,11 @@ def queues(broker: Broker) -> Iterator[Finding]:
     yield from (_finding(each, None) for each in found if each.subject not in names)
     if registry.queues() and (gaps := not_checked(broker)):  # without an application, ``diagnose`` has warned
         yield ok("queues", gaps)
+
+
+def _is_reported(found: Problem) -> bool:
+    """Returns whether an earlier finding has said it. With the management API, the broker has named all policies."""
+    return found.state in OF_OUTBOXES or (found.state is CheckState.HARMFUL_POLICY and bool(settings().management))
 
 
 def _finding(found: Problem, state: ListedQueue | None) -> Finding:

@@ -65,6 +65,8 @@ class CheckState(enum.StrEnum):
     DISK_FULL = "disk-full"
     OPEN_TRANSACTION = "open-transaction"
     NO_WRITES = "no-writes"
+    HARMFUL_POLICY = "harmful-policy"
+    DELAYS_BLOCKED = "delays-blocked"
 
 
 class Bounds(Struct, frozen=True):

@@ -1,17 +1,351 @@
-"""What the limits of a virtual host do to Postroom."""
+"""What each kind of policy, and each limit of a virtual host, does to Postroom, and when it is reported."""
 
+import json
+import os
+import re
 import time
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, NamedTuple
 
+import pika
 import pytest
 
+from postroom.brokers.base import SweepAction
 from postroom.brokers.connect import connect
-from postroom.errors import NotPublished
+from postroom.brokers.rabbitmq import probes
+from postroom.errors import BrokerError, NotPublished
+from postroom.policy.checks import CheckState
+from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
+from testbed.waiting import eventually
+from tests import forked
 from tests.brokers.conformance.consumer import Consumer
 
 pytestmark = pytest.mark.rabbitmq
+
+REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "brokers.md"
+ALWAYS, NEARLY_FULL, NEVER = "always", "from 80 %", "never"
+BODY = b'"12345678"'  # ten bytes
+
+
+class Host:
+    """A virtual host with the queue ``mails``. ``broker`` has only AMQP, and ``monitor`` the management API too."""
+
+    def __init__(self, node: RabbitNode, stack: ExitStack) -> None:
+        self.node = node
+        self.name = f"policies-{new_id().lower()}"
+        self.url = node.add_vhost(self.name)
+        stack.callback(node.delete_vhost, self.name)
+        self.broker = stack.enter_context(closing(connect(self.url)))
+        self.monitor = stack.enter_context(closing(connect(self.url, None, node.management_url)))
+
+    def restrict(self, definition: dict[str, Any], pattern: str = ".*") -> None:
+        """Sets the limits of the virtual host, or its only policy, and waits until the API shows that."""
+        text = json.dumps(json.dumps(definition))
+        if definition.keys() & {"max-queues", "max-connections"}:
+            self.node.evaluate(f'ok = rabbit_vhost_limit:parse_set(<<"{self.name}">>, {text}, <<"tests">>)')
+            return
+        self.node.evaluate(
+            f'ok = rabbit_policy:parse_set(<<"{self.name}">>, <<"hosted">>, <<"{pattern}">>, <<{text}>>, 0,'
+            ' <<"queues">>, <<"tests">>)'
+        )
+
+        def is_applied() -> bool:
+            rows = [row for row in self.node.manage(f"queues/{self.name}") if row.get("durable")]
+            policies = [row.get("effective_policy_definition") for row in rows if re.search(pattern, row["name"])]
+            return all(each == definition for each in policies)
+
+        eventually(is_applied, "the policy applies")
+
+    def publish(self, count: int = 1, delay: float = 0, queue: str = "mails") -> list[str]:
+        events = [Message(new_id(), BODY, {}, time.time()) for _ in range(count)]
+        self.broker.publish(queue, events, delay, 30)
+        return [event.id for event in events]
+
+    def fill(self, queue: str = "mails") -> list[str]:
+        """Publishes until the queue refuses, which it does a little beyond its limit."""
+        accepted: list[str] = []
+
+        def is_refused() -> bool:
+            try:
+                accepted.extend(self.publish(queue=queue))
+            except NotPublished as error:
+                return "the queue is full" in str(error)
+            return False
+
+        eventually(is_refused, "the queue is full")
+        return accepted
+
+    def consume(self, count: int, queue: str = "mails") -> list[str]:
+        with closing(Consumer(self.broker)) as consumer:
+            consumer.ack(taken := consumer.take(queue, count))
+        return [each.message.id for each in taken]
+
+    def bury(self, count: int) -> list[str]:
+        buried = []
+        with closing(Consumer(self.broker)) as consumer:
+            consumer.subscribe("mails", 1)
+            for _ in range(count):
+                buried += self.publish()
+                assert consumer.bury(consumer.next("mails", 1)[0], {h.REASON: "it failed"})
+        return buried
+
+    def letters(self, action: SweepAction = SweepAction.KEEP) -> list[str]:
+        found = []
+
+        def judge(letter: Message) -> SweepAction:
+            found.append(letter.id)
+            return action
+
+        self.broker.sweep_dead("mails", judge)
+        return found
+
+    def names(self) -> set[str]:
+        """Returns the names of the queues. Unlike a passive declaration, this does not count as using them."""
+        return {row["name"] for row in self.node.manage(f"queues/{self.name}")}
+
+    def warnings(self) -> str:
+        return "\n".join(f"{each.about}: {each.what}" for each in self.monitor.diagnose() if each.level != "ok")
+
+    def problems(self) -> str:
+        found = self.monitor.hazards()
+        return "\n".join(each.what for each in found if each.state is CheckState.HARMFUL_POLICY)
+
+    def command(self, folder: Path, *words: str, management: str = "") -> tuple[int, str]:
+        environment = {**os.environ, "POSTROOM_BROKER": self.url}
+        if management:
+            environment["POSTROOM_MANAGEMENT"] = management
+        done = forked.run(["-m", "postroom", *words], folder, environment)
+        return done.returncode, done.stdout
+
+
+@pytest.fixture
+def host(rabbit_node: RabbitNode) -> Iterator[Host]:
+    """Its queues report to the management API four times a second, and retry dead-lettering twice a second."""
+    with ExitStack() as stack:
+        for key, value in (("quorum_tick_interval", 250), ("dead_letter_worker_publisher_confirm_timeout", 500)):
+            before = rabbit_node.evaluate(f"element(2, application:get_env(rabbit, {key}))")
+            stack.callback(rabbit_node.evaluate, f"application:set_env(rabbit, {key}, {before})")
+            rabbit_node.evaluate(f"application:set_env(rabbit, {key}, {value})")
+        yield Host(rabbit_node, stack)
+
+
+# The effects. Each gets the host under its row's policy, with no event in it.
+
+
+def refuses_events_and_deletes_letters(host: Host) -> None:
+    """Both rows leave room for five events."""
+    accepted = host.publish(4)
+    eventually(lambda: "queue mails is full or nearly full" in host.problems(), host.problems)
+    accepted += host.fill()
+    assert host.consume(len(accepted)) == accepted
+    buried = host.bury(4)
+    eventually(lambda: "queue mails.dead is full or nearly full" in host.problems(), host.problems)
+    buried += host.bury(3)
+    assert host.letters() == buried[-5:]
+
+
+def keeps_letters(host: Host) -> None:
+    host.restrict({"overflow": "reject-publish", "max-length": 1}, "dead$")
+    buried, seen = host.bury(4), []
+    eventually(lambda: seen.extend(host.letters(SweepAction.DROP)) or set(seen) == set(buried), seen)
+
+
+def buries_the_oldest(host: Host) -> None:
+    host.restrict({"overflow": "drop-head", "max-length": 2})
+    sent = host.publish(3)
+    eventually(lambda: host.letters() == sent[:1], host.letters)
+    assert host.consume(2) == sent[1:]
+
+
+def buries_and_then_deletes(host: Host) -> None:
+    host.restrict({"message-ttl": 100}, "^mails$")
+    sent = host.publish()
+    eventually(lambda: host.letters() == sent, host.letters)
+    host.letters(SweepAction.DROP)
+    host.restrict({"message-ttl": 100}, "dead$")
+    host.broker.add_dead("mails", [Message(new_id(), BODY, {}, time.time())])
+    eventually(lambda: host.broker.figures("mails").dead == 0)
+
+
+def deletes_queues(host: Host) -> None:
+    host.bury(1)
+    host.publish()
+    host.restrict({"expires": 500}, "^mails")
+    eventually(lambda: not host.names() & {"mails", "mails.dead"}, host.names)
+
+
+def buries_what_is_returned(host: Host) -> None:
+    sent = host.publish()
+    for _ in range(3):
+        with closing(Consumer(host.broker)) as consumer:
+            consumer.take("mails", 1)
+    eventually(lambda: host.broker.figures("mails").dead == 1)
+    assert host.letters() == sent
+
+
+def still_dead_letters_safely(host: Host) -> None:
+    """An event that RabbitMQ itself dead-letters reaches ``mails.dead``, even if that is missing at first."""
+    sent = host.publish()
+    with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
+        channel = connection.channel()
+        channel.queue_delete("mails.dead")
+        channel.basic_reject(channel.basic_get("mails")[0].delivery_tag, requeue=False)
+    eventually(lambda: host.letters() == sent, host.letters)
+
+
+def holds_delayed_events(host: Host) -> None:
+    sent = host.publish(delay=1)
+    eventually(lambda: host.broker.delayed() == 0)
+    assert CheckState.DELAYS_BLOCKED in [each.state for each in host.broker.hazards()]
+    assert host.broker.figures("mails").ready == 0
+    host.restrict({"queue-leader-locator": "balanced"})
+    assert host.consume(1) == sent
+
+
+def refuses_new_queues(host: Host) -> None:
+    eventually(lambda: not any(name.startswith(("amq.", "postroom.sweeping.")) for name in host.names()), host.names)
+    used = len(host.names())
+    host.restrict({"max-queues": used + 1})
+    assert f"max-queues is {used + 1}, and {used} are in use" in host.problems()
+    host.restrict({"max-queues": used})
+    assert ["has reached its limit max-queues" in each.what for each in host.broker.hazards()] == [True]
+    for queue, delay in (("new", 0), ("mails", 3600)):
+        with pytest.raises(NotPublished, match="max-queues"):
+            host.publish(1, delay, queue)
+    host.publish()
+    host.publish(delay=1)
+    eventually(lambda: host.broker.figures("mails").ready == 2)
+
+
+def refuses_connections(host: Host) -> None:
+    host.restrict({"max-connections": 10})
+    with ExitStack() as others:
+        for _ in range(7):  # beside the publisher's
+            others.enter_context(pika.BlockingConnection(pika.URLParameters(host.url)))
+        eventually(lambda: "max-connections is 10" in host.problems())
+        host.restrict({"max-connections": 8})
+        with pytest.raises(BrokerError, match=r"connection limit \(8\) is reached"):
+            host.broker.figures("mails")
+        sent = host.publish()
+    host.restrict({"max-connections": 100})
+    assert host.consume(1) == sent
+
+
+class Row(NamedTuple):
+    """``value`` is far from doing harm, unless the effect needs it. The doctor is silent if ``is_harmless``."""
+
+    value: int | str
+    is_problem: str
+    effect: Callable[[Host], None]
+    is_harmless: bool = False
+
+
+TABLE = {
+    "max-length": Row(5, NEARLY_FULL, refuses_events_and_deletes_letters),
+    "max-length-bytes": Row(5 * len(BODY), NEARLY_FULL, refuses_events_and_deletes_letters),
+    "overflow: reject-publish": Row("reject-publish", NEVER, keeps_letters, is_harmless=True),
+    "overflow: drop-head": Row("drop-head", ALWAYS, buries_the_oldest),
+    "message-ttl": Row(3_600_000, ALWAYS, buries_and_then_deletes),
+    "expires": Row(3_600_000, ALWAYS, deletes_queues),
+    "delivery-limit": Row(2, NEVER, buries_what_is_returned),
+    "dead-letter-exchange": Row("amq.fanout", NEVER, still_dead_letters_safely, is_harmless=True),
+    "dead-letter-strategy": Row("at-most-once", NEVER, still_dead_letters_safely, is_harmless=True),
+    "dead-letter-routing-key": Row("elsewhere", ALWAYS, holds_delayed_events),
+    "max-queues": Row(100, NEARLY_FULL, refuses_new_queues),
+    "max-connections": Row(100, NEARLY_FULL, refuses_connections),
+}
+
+
+@pytest.mark.parametrize("name", TABLE)
+def test_a_policy_is_harmless_or_reported_before_it_does_harm(
+    host: Host, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    row, key = TABLE[name], name.partition(":")[0]
+    stops_delays = row.effect is holds_delayed_events
+    if stops_delays:
+        monkeypatch.setattr(probes, "TIMEOUT", 0.5)
+    host.publish(delay=1)
+    host.consume(1)
+    host.restrict({key: row.value})
+
+    warnings, problems = host.warnings(), host.problems()
+    assert warnings == "" if row.is_harmless else key in warnings
+    assert key in problems if row.is_problem == ALWAYS else problems == ""
+
+    if not stops_delays:
+        sent = host.publish()
+        with closing(Consumer(host.broker)) as consumer:
+            (first,) = consumer.take("mails", 1)
+            assert consumer.reschedule(first, h.rescheduled(first.message.headers), 1)
+            assert consumer.bury(consumer.next("mails", 1)[0], {h.REASON: "it failed"})
+        assert host.letters(SweepAction.DROP) == sent
+
+    row.effect(host)
+
+
+def test_the_reference_has_the_same_table() -> None:
+    section = REFERENCE.read_text("utf-8").partition("### Policies and limits")[2]
+    rows = re.findall(r"^\| `(.+?)` \| (.+) \| (.+) \|$", section, re.MULTILINE)
+    assert {name: (when, effect.startswith("Harmless")) for name, effect, when in rows} == {
+        name: (row.is_problem, row.is_harmless) for name, row in TABLE.items()
+    }
+
+
+@pytest.mark.parametrize("delay", [1, 4], ids=["odd delay", "even delay"])
+def test_a_full_queue_that_holds_up_the_delays_of_others_is_reported(
+    host: Host, delay: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.publish(queue="reports")
+    host.restrict({"max-length": 1}, "^reports$")
+    host.fill("reports")
+    host.publish(40, delay, "reports")
+    sent = host.publish(1, delay)
+    eventually(lambda: host.broker.delayed() == 0)
+    with monkeypatch.context() as patched:
+        patched.setattr(probes, "TIMEOUT", 1.0)
+        (blocked,) = host.broker.hazards()
+        assert f"postroom.delay.{delay.bit_length() - 1:02}" in blocked.what
+        eventually(lambda: "queue reports is full or nearly full" in host.problems(), host.problems)
+    assert host.broker.figures("mails").ready == 0
+    host.restrict({"max-length": 100}, "^reports$")
+    assert host.consume(1) == sent
+    assert host.monitor.hazards() == []
+    assert (host.broker.delayed(), host.broker.without_queue()) == (0, {})
+
+
+def test_check_and_doctor_name_a_policy_or_say_that_they_cannot_see_it(host: Host, tmp_path: Path) -> None:
+    host.publish()
+    host.restrict({"expires": 3_600_000}, "dead$")
+    api, named = host.node.management_url, "queue mails.dead: a policy sets expires = 3600000"
+    for words in (["check"], ["check", "problems", "mails"], ["doctor"]):
+        details = host.command(tmp_path, *words, management=api)[1].partition("\n")[2]
+        assert details.count(named) == 1, details
+        assert "they are unknown" not in details
+    status, told = host.command(tmp_path, "doctor")
+    assert (status, "warning  policies: they are unknown" in told) == (0, True), told
+
+
+def test_a_low_delivery_limit_is_a_problem_for_an_adopted_queue(host: Host) -> None:
+    with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
+        connection.channel().queue_declare("mails", durable=True, arguments={"x-queue-type": "quorum"})
+    host.publish()
+    host.restrict({"delivery-limit": 11})
+    assert host.problems() == ""
+    host.restrict({"delivery-limit": 10})
+    assert "queue mails: a policy sets delivery-limit = 10: RabbitMQ deletes an event" in host.problems()
+
+
+def test_a_consumer_logs_that_dead_letters_are_deleted(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+    host.bury(1)
+    host.restrict({"max-length": 3})
+    host.bury(2)
+    assert "max-length" not in caplog.text
+    host.bury(3)
+    assert caplog.text.count("mails still has 3 dead letters after one was added") == 1
 
 
 def test_delays_take_only_the_queues_that_they_need(rabbit_node: RabbitNode) -> None:

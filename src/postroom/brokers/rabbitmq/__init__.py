@@ -1,6 +1,7 @@
 """The RabbitMQ broker: quorum queues and publisher confirms, on one node or a cluster.
 
 - ``broker`` implements ``brokers.base``, and ``control`` serves the commands.
+- ``diagnose`` serves the doctor. ``policies``, ``probes`` and ``dropped_letters`` find what a policy harms.
 - Publishing: ``publisher`` passes messages from any thread to ``sender``. ``requests`` also waits for replies.
 - Consuming: a ``session`` has one ``subscription`` per queue. ``republish`` publishes its retries and dead letters.
 - ``topology`` names the exchanges and queues, and ``messages`` encodes and decodes AMQP properties.

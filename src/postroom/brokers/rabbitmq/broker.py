@@ -230,9 +230,9 @@ class RabbitMQBroker(Broker):
         return True
 
     def hazards(self) -> "list[Hazard]":
-        from . import diagnose
+        from . import diagnose, policies
 
-        return self._request(diagnose.hazards)
+        return [*(self._ask_management(policies.hazards) or []), *self._request(diagnose.hazards)]
 
     def risks(self) -> "Iterator[tuple[str, Finding]]":
         from . import diagnose

@@ -43,6 +43,7 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await topology.declare_exchanges(connection)
         await topology.declare_control(connection)
         await delays.declare_ladder(connection)
+        await topology.declare_probes(connection)
         await suspects.declare(connection)
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)

@@ -33,6 +33,8 @@ DUE: Final = "postroom.due"
 KNOWN: Final = LADDER + "known"
 UNROUTABLE: Final = LADDER + "unroutable"
 """The name of the queue, and of its exchange, for events whose own queue was missing when they became due."""
+PROBES: Final = LADDER + "probes"
+"""The queue that accepts and discards all ``probes``, so that one whose sender has left blocks nothing."""
 FREED: Final = exchange(LADDER + "freed", "fanout")
 """A marker exchange. If it exists, no events of a version without ``KNOWN`` are stuck in the delay queues."""
 
@@ -112,27 +114,36 @@ async def declare_ladder(connection: Connection, rungs: int = RUNGS) -> None:
 
 
 async def _check_room(connection: Connection, rungs: int, missing: int) -> None:
-    """Raises BrokerError unless the virtual host has room for the missing rungs and ``SPARE_QUEUES``. AMQP does not
-    show the limit, and a rung can never be deleted safely, so this tries it with temporary queues."""
+    """Raises BrokerError unless the virtual host has room for the missing rungs and ``SPARE_QUEUES``. This is checked
+    first, because a rung can never be deleted safely."""
+    needed = missing + SPARE_QUEUES
+    if (free := await room(connection, needed)) < needed:
+        raise BrokerError(
+            f"delays of {2 ** (rungs - 1):,} s and more need {missing} more delay queues, and {SPARE_QUEUES} places"
+            f" must stay free for consumers, but the virtual host's limit max-queues leaves room for {free}:"
+            f" have it raised by {needed - free}, delete unused queues, or use a shorter delay"
+        )
+
+
+async def room(connection: Connection, wanted: int) -> int:
+    """Returns how many of ``wanted`` more queues the virtual host's limit allows, or all if this account may not find
+    out. AMQP does not show the limit, so this tries it with temporary queues. Raises BrokerError."""
     names: list[str] = []
     try:
         with suppress(NotPermitted):
             async with await connection.channel() as channel:
-                for _ in range(missing + SPARE_QUEUES):
+                for _ in range(wanted):
                     names.append((await channel.call("queue_declare", queue="", exclusive=True)).queue)
     except ChannelClosed as error:
         if error.code != PRECONDITION_FAILED or "queue limit" not in str(error):
             raise
-        raise BrokerError(
-            f"delays of {2 ** (rungs - 1):,} s and more need {missing} more delay queues, and {SPARE_QUEUES} places"
-            f" must stay free for consumers, but the virtual host's limit max-queues leaves room for {len(names)}:"
-            f" have it raised by {missing + SPARE_QUEUES - len(names)}, delete unused queues, or use a shorter delay"
-        ) from error
+        return len(names)
     finally:
         if names and connection.alive:
             async with await connection.channel() as channel:
                 for name in names:
                     await channel.call("queue_delete", queue=name)
+    return wanted
 
 
 async def is_free(connection: Connection) -> bool:

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
@@ -10,34 +10,22 @@ from typing import TYPE_CHECKING, Any
 
 from postroom.brokers.finding import Finding, Hazard, no_writes, ok, problem, risk, warning
 from postroom.errors import BrokerError, SettingsError
+from postroom.policy.checks import CheckState, Level
 from postroom.url import is_loopback
 
-from . import address, adopted, control, delays, topology
+from . import address, adopted, control, delays, policies, probes, topology
 from .amqp.connection import Connection
 from .browse import Browser
 from .connecting import CannotConnect, reach
 from .declaring import HOW_TO_REPLACE, Declaration, DeclarationConflict, flush
 from .notices import BLOCKED_CHECK_INTERVAL
 from .sender import BLOCKED
-from .subscription import DEFAULT_TIMEOUT, parse_version
+from .subscription import parse_version
 
 if TYPE_CHECKING:
     from .management import Management
 
 MIN_VERSION = (3, 10)
-# The harm that a policy does to Postroom's queues, by the policy's key.
-HARMFUL = dict.fromkeys(
-    ("message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit"),
-    "RabbitMQ throws events away or refuses them",
-)
-TO_MAIN_QUEUES = HARMFUL | {
-    "delayed-retry-type": "events that a consumer returns come after later ones, so order_by does not hold",
-    "consumer-timeout": "RabbitMQ hands an event out again when a job takes longer than these milliseconds",
-}
-TO_DELAYS = HARMFUL | {
-    "dead-letter-routing-key": "delayed events and retries do not reach their queues any more",
-}
-POLICY_REMEDY = "take what is Postroom's out of its pattern: rabbitmqctl list_policies, list_operator_policies"
 
 
 def hosts(broker: address.Address) -> Iterator[Finding]:
@@ -115,7 +103,8 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
         return
     try:
         queues = api.queues()
-        declared = api.rows("queues", "name,arguments,effective_policy_definition")
+        declared = api.rows("queues", "name,arguments")
+        harmful = list(policies.findings(api))
         exchanges = api.rows("exchanges", "name,policy")
     except BrokerError as error:
         yield problem("management", str(error))
@@ -126,10 +115,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
             if declaration.name in declared and declaration.name not in foreign:
                 wanted = api.names.declaration(declaration.options["arguments"])
                 yield from _differences(declaration, wanted, declared[declaration.name].get("arguments") or {})
-        targets = [queue, *topology.shards(queue)]
-        yield from _policies([*targets, *map(topology.urgent, targets)], declared, TO_MAIN_QUEUES)
-        yield from _policies([topology.dead(queue)], declared, HARMFUL)
-    yield from _policies([name for name in declared if name.startswith(delays.LADDER)], declared, TO_DELAYS)
+    yield from harmful
     reported = set()
     for name in sorted(exchanges):
         policy = exchanges[name].get("policy")
@@ -140,7 +126,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
                 f"exchange {name}",
                 f"the policy {policy!r} applies to it: with an alternate-exchange, events for a missing queue count"
                 " as published",
-                POLICY_REMEDY,
+                "take Postroom's exchanges out of its pattern: rabbitmqctl list_policies",
             )
 
 
@@ -172,6 +158,24 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
 
 
 async def hazards(connection: Connection) -> list[Hazard]:
+    """Returns the hazards that AMQP reveals. Leaves out what this account may not find out."""
+    if await _has_alarm(connection):
+        return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
+    with suppress(BrokerError):
+        if not await delays.room(connection, 1):
+            what = f"the virtual host has reached its limit max-queues: {policies.LIMITS['max-queues']}"
+            return [policies.hazard("max-queues", what)]
+        if blocked := await probes.blocked(connection):
+            what = (
+                f"delayed events and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
+                f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
+                " refuses its due events"
+            )
+            return [Hazard(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
+    return []
+
+
+async def _has_alarm(connection: Connection) -> bool:
     """Checks for a memory or disk alarm. RabbitMQ announces one only to a connection that publishes, so this sends a
     notice about no queue, which consumers ignore."""
     channel = await connection.channel()
@@ -183,9 +187,7 @@ async def hazards(connection: Connection) -> list[Hazard]:
     finally:
         flushing.cancel()
         await asyncio.gather(flushing, return_exceptions=True)  # the exchange may be missing or forbidden
-    if not connection.blocked:
-        return []
-    return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
+    return connection.blocked
 
 
 def risks(broker: address.Address) -> Iterator[tuple[str, Finding]]:
@@ -216,17 +218,3 @@ def _differences(declaration: Declaration, wanted: dict[str, Any], found: dict[s
 
 def _shown(arguments: dict[str, Any], name: str) -> str:
     return repr(arguments[name]) if name in arguments else "none"
-
-
-def _policies(
-    names: Sequence[str], declared: Mapping[str, dict[str, Any]], harmful: Mapping[str, str]
-) -> Iterator[Finding]:
-    """Warns of harmful policies on a group of related queues. Reports each policy key only once."""
-    reported: set[str] = set()
-    for name in names:
-        policy = declared.get(name, {}).get("effective_policy_definition") or {}
-        for key in sorted(harmful.keys() & policy.keys() - reported):
-            if policy[key] == "disabled" or (key == "consumer-timeout" and policy[key] >= 1000 * DEFAULT_TIMEOUT):
-                continue
-            reported.add(key)
-            yield warning(f"queue {name}", f"a policy sets {key} = {policy[key]}: {harmful[key]}", POLICY_REMEDY)

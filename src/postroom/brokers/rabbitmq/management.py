@@ -90,6 +90,20 @@ class Management:
         """Returns the names of the paused queues. Raises BrokerError."""
         return {name.removeprefix(marker("")) for name in self.rows("exchanges") if name.startswith(marker(""))}
 
+    def limits(self) -> dict[str, tuple[int, int]]:
+        """Returns the use and the value of each limit of the virtual host, which all namespaces share. Raises
+        BrokerError."""
+        uses = {
+            "max-queues": f"/api/queues/{self._vhost}?columns=name&disable_stats=true",
+            "max-connections": f"/api/vhosts/{self._vhost}/connections?columns=name",
+        }
+        return {
+            key: (len(self._get(uses[key]) or []), limit)
+            for row in self._get(f"/api/vhost-limits/{self._vhost}") or []
+            for key, limit in row["value"].items()
+            if key in uses and limit >= 0
+        }
+
     def rows(self, kind: str, columns: str = "name") -> dict[str, dict[str, Any]]:
         """Returns the management API's ``columns`` for each queue or exchange of this namespace, keyed by its name
         without the namespace's prefix. ``kind`` is ``queues`` or ``exchanges``. Raises BrokerError."""

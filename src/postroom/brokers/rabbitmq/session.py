@@ -5,6 +5,7 @@ import random
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -23,6 +24,7 @@ from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitt
 from .browse import Browser
 from .cancelled import CancelledEvent, CancelledEvents
 from .connecting import Connect, backoffs, log
+from .dropped_letters import DroppedLetters
 from .republish import Republisher
 from .shards import REBALANCE_INTERVAL, SHARD_PREFETCH, Shard, Share
 from .starts import StartNotes
@@ -57,6 +59,7 @@ class RabbitMQSession(Session):
         self._probed: set[Share] = set()  # those whose members queue is being probed
         self._limited: set[str] = set()
         self._ordered: set[str] = set()
+        self._dropped = DroppedLetters(lambda: self._connection)
         self._notes = SuspectNotes(connect)
         self._starts: dict[str, StartNotes] = {}
         self._cancelled = CancelledEvents(connect)
@@ -300,8 +303,9 @@ class RabbitMQSession(Session):
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
         """Truncates long texts in ``headers`` to fit. If the dead-letter queue is full, rejects the event instead:
         RabbitMQ then keeps it, without these headers, until there is room."""
+        replace = partial(self._republisher.replace, delivery, headers, topology.dead(delivery.queue))
         try:
-            return await self._republisher.replace(delivery, headers, topology.dead(delivery.queue))
+            return await self._dropped.watch(delivery.queue, replace)
         except Refused as error:
             return self._republisher.reject(delivery, error)
 

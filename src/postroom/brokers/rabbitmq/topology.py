@@ -188,6 +188,13 @@ async def declare_shards(connection: Connection, queue: str) -> bool:
     return await _make_known(connection, all_shards, declarations)
 
 
+async def declare_probes(connection: Connection) -> None:
+    """Declares the queue ``delays.PROBES``. The exchanges must exist. Raises BrokerError."""
+    key = delays.due_binding(delays.PROBES)
+    bindings = [(delays.KNOWN, key), (delays.DUE, key)]
+    await _make_known(connection, key, [declared(delays.PROBES, {**QUORUM, "x-message-ttl": 0}, bindings)])
+
+
 async def _make_known(connection: Connection, key: str, declarations: list[Declaration]) -> bool:
     """Declares queues that are bound to ``delays.KNOWN``, and routes the events with this key to that exchange. If
     the exchange is missing (older versions lack it) and this account may not create it, the queues are not bound to

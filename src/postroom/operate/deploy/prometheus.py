@@ -34,6 +34,8 @@ _PROBLEMS = {
     CheckState.DISK_FULL: "the disk is nearly full",
     CheckState.OPEN_TRANSACTION: "a transaction has been left open",
     CheckState.NO_WRITES: "the broker refuses writes",
+    CheckState.HARMFUL_POLICY: "a policy or limit of RabbitMQ endangers events",
+    CheckState.DELAYS_BLOCKED: "delayed events and retries are held up",
     CheckState.NO_LIVE_SERVER: "the live server does not answer",
     CheckState.NO_DATABASE: "the database cannot be reached",
     CheckState.NO_TABLES: "Postroom's tables are missing",

@@ -2,5 +2,6 @@
 
 from .finder import ProblemFinder, not_checked
 from .problem import Problem
+from .surroundings import of_policies
 
-__all__ = ["Problem", "ProblemFinder", "not_checked"]
+__all__ = ["Problem", "ProblemFinder", "not_checked", "of_policies"]

@@ -151,8 +151,8 @@ def not_checked(broker: Broker | None) -> str:
         )
     if broker is not None and not broker.sees_inside and not broker.queues():
         gaps.append(
-            "queues that the application does not declare were not checked, because RabbitMQ lists them only through "
-            "its management API (the setting management)"
+            "policies and queues that the application does not declare were not checked, because RabbitMQ lists them "
+            "only through its management API (the setting management)"
         )
     return "; ".join(gaps)
 

@@ -28,6 +28,8 @@ LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 LIVE_IN_USE: Final = 600.0
 """Seconds for which a live event shows that the application needs a live server."""
 
+OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED})
+
 
 def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
     """Returns the problems of the disks, the databases and the live server. It leaves out a broker or a database that
@@ -40,12 +42,21 @@ def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> lis
             live += _of_live_servers(broker)
     hazards += [low_disk(disk, "a consumer") for report in reports for disk in report.disks]
     hazards += _of_databases()
+    return [*_problems(hazards), *live]
+
+
+def of_policies(broker: Broker) -> list[Problem]:
+    """Returns only the problems that the broker's policies cause. Raises BrokerError."""
+    return _problems(each for each in broker.hazards() if each.state in OF_POLICIES)
+
+
+def _problems(hazards: Iterable[Hazard]) -> list[Problem]:
     # Consumers on one host report the same disk, which may also be the broker's.
     problems: dict[str, Problem] = {}
     for each in hazards:
         problem = Problem(each.level, each.state, each.subject, each.what, each.mend, since=each.since)
         problems.setdefault(problem.key, problem)
-    return [*problems.values(), *live]
+    return list(problems.values())
 
 
 def _of_databases() -> Iterator[Hazard]:

@@ -1,0 +1,187 @@
+"""Says what RabbitMQ's policies and the limits of a virtual host do to Postroom. Only the management API shows them.
+
+The doctor names every policy that can do harm. Users of a hosted RabbitMQ cannot remove some of them, so the list of
+problems leaves out those that endanger no event at present, such as a length limit that is far away.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import Struct
+
+from postroom.brokers.finding import Finding, Hazard, warning
+from postroom.policy.checks import CheckState, Level
+
+from . import adopted, delays, topology
+from .subscription import DEFAULT_TIMEOUT
+
+if TYPE_CHECKING:
+    from .management import Management
+
+NEARLY_FULL: Final = 0.8
+"""The share of a limit from which it is in the list of problems."""
+
+REMEDY: Final = "take Postroom's queues out of its pattern, or override it: postroom help harmful-policy"
+
+LIMITS: Final = {
+    "max-queues": "no further consumer can start, and no new queue or longer delay can be used",
+    "max-connections": "no further process can publish or consume, and retries wait",
+}
+
+_COLUMNS: Final = (
+    "name,type,arguments,effective_policy_definition,"
+    "messages,messages_unacknowledged,message_bytes,message_bytes_unacknowledged"
+)
+
+Row = Mapping[str, Any]
+"""What the management API says about a queue."""
+
+
+class Rule(Struct, frozen=True):
+    """What one key of a policy does to one kind of queue. Both functions get the key's value and the queue."""
+
+    effect: str
+    is_problem: Callable[[Any, Row], bool] = lambda value, row: True
+    applies: Callable[[Any, Row], bool] = lambda value, row: value != "disabled"
+
+
+def _never(value: Any, row: Row) -> bool:
+    return False
+
+
+def _is_nearly_full(column: str) -> Callable[[Any, Row], bool]:
+    return lambda limit, row: (
+        (row.get(column) or 0) - (row.get(f"{column}_unacknowledged") or 0) >= NEARLY_FULL * limit
+    )
+
+
+def _lengths(effect: str) -> dict[str, Rule]:
+    return {
+        "max-length": Rule(effect, _is_nearly_full("messages")),
+        "max-length-bytes": Rule(effect, _is_nearly_full("message_bytes")),
+    }
+
+
+_EXPIRES: Final = {
+    "expires": Rule("RabbitMQ deletes the queue with its events when it has no consumer for that long")
+}
+_DROP_HEAD: Final = {
+    "overflow": Rule(
+        "RabbitMQ then dead-letters without confirms, so a failing node can lose the events that it is moving",
+        applies=lambda value, row: value == "drop-head",
+    )
+}
+_CONSUMED: Final = {
+    "delayed-retry-type": Rule("events that a consumer returns come after later ones, so order_by does not hold"),
+    "consumer-timeout": Rule(
+        "RabbitMQ hands an event out again when a job takes longer than these milliseconds",
+        _never,
+        lambda value, row: value < 1000 * DEFAULT_TIMEOUT,
+    ),
+}
+_WITHOUT_DEAD_LETTERS: Final = {
+    **_EXPIRES,
+    **_lengths("when the queue is full, RabbitMQ deletes its oldest events, unless overflow is reject-publish"),
+    "message-ttl": Rule("RabbitMQ deletes events that have waited for longer"),
+}
+
+RULES: Final[dict[str, dict[str, Rule]]] = {
+    "queues": {
+        **_EXPIRES,
+        **_DROP_HEAD,
+        **_CONSUMED,
+        **_lengths("a full queue refuses publishes, and its due events hold up the delays and retries of all queues"),
+        "message-ttl": Rule("events that have waited for longer become dead letters"),
+        "delivery-limit": Rule("an event that is returned more often, as at restarts, becomes a dead letter", _never),
+    },
+    "adopted queues": {
+        **_WITHOUT_DEAD_LETTERS,
+        **_CONSUMED,
+        "delivery-limit": Rule(
+            "RabbitMQ deletes an event that is returned more often, as at restarts",
+            lambda value, row: 0 <= value <= adopted.MAX_RETURNS,
+            lambda value, row: row.get("type") == "quorum",
+        ),
+    },
+    "dead letters": {
+        **_WITHOUT_DEAD_LETTERS,
+        "delivery-limit": Rule("RabbitMQ deletes events that other programs read and return more often", _never),
+    },
+    "delay queues": {
+        **_EXPIRES,
+        **_DROP_HEAD,
+        **_lengths("a full delay queue refuses delayed events, and retries become dead letters"),
+        "message-ttl": Rule(
+            "longer delays end early, so consumers must delay those events again",
+            _never,
+            lambda value, row: value < row["arguments"].get("x-message-ttl", 0),
+        ),
+        "dead-letter-routing-key": Rule("delayed events and retries do not reach their queues any more"),
+    },
+}
+"""The rules for each kind of queue, by the policy's key."""
+
+
+class Harm(Struct, frozen=True):
+    """A policy's key that is harmful to some RabbitMQ queues of one kind. ``values`` has its value for each."""
+
+    kind: str
+    key: str
+    values: dict[str, Any]
+
+    def describe(self) -> tuple[str, str]:
+        """Returns the subject and the text."""
+        (name, value), *others = self.values.items()
+        more = f" and {len(others)} more" if others else ""
+        return f"queue {name}{more}", f"a policy sets {self.key} = {value}: {RULES[self.kind][self.key].effect}"
+
+
+def findings(api: "Management") -> Iterator[Finding]:
+    """Yields the doctor's warnings about all policies and limits that can do harm. Raises BrokerError."""
+    for harm in _harms(api, lambda rule, value, row: rule.applies(value, row)):
+        yield warning(*harm.describe(), REMEDY)
+    for key, (used, limit) in api.limits().items():
+        yield warning("virtual host", _limit_text(key, used, limit), "postroom help harmful-policy")
+
+
+def hazards(api: "Management") -> list[Hazard]:
+    """Returns the policies and limits that endanger events now. Raises BrokerError."""
+    found = []
+    for harm in _harms(api, lambda rule, value, row: rule.applies(value, row) and rule.is_problem(value, row)):
+        about, what = harm.describe()
+        state = " is full or nearly full" if harm.key.startswith("max-length") else ""
+        found.append(hazard(f"{harm.key} on {harm.kind}", f"{about}{state}: {what}"))
+    for key, (used, limit) in api.limits().items():
+        if used >= NEARLY_FULL * limit:
+            found.append(hazard(key, _limit_text(key, used, limit)))
+    return found
+
+
+def hazard(subject: str, what: str) -> Hazard:
+    return Hazard(Level.WARNING, CheckState.HARMFUL_POLICY, subject, what, "postroom help harmful-policy")
+
+
+def _limit_text(key: str, used: int, limit: int) -> str:
+    return f"the virtual host's limit {key} is {limit:,}, and {used:,} are in use: at the limit, {LIMITS[key]}"
+
+
+def _harms(api: "Management", select: Callable[[Rule, Any, Row], bool]) -> Iterator[Harm]:
+    rows = api.rows("queues", _COLUMNS)
+    harms: dict[tuple[str, str], dict[str, Any]] = {}
+    for name, kind in _kinds(api.queues(), rows):
+        for key, value in sorted(dict(rows[name].get("effective_policy_definition") or {}).items()):
+            if key in RULES[kind] and select(RULES[kind][key], value, rows[name]):
+                harms.setdefault((kind, key), {})[name] = value
+    return (Harm(kind, key, values) for (kind, key), values in harms.items())
+
+
+def _kinds(queues: list[str], rows: Mapping[str, Row]) -> Iterator[tuple[str, str]]:
+    """Yields the existing RabbitMQ queues that hold events, each with its key in ``RULES``."""
+    for queue in queues:
+        targets = [queue, *topology.shards(queue)]
+        for name in (*targets, *map(topology.urgent, targets)):
+            if name in rows:
+                is_own = "x-dead-letter-exchange" in (rows[name].get("arguments") or {})
+                yield name, "queues" if is_own else "adopted queues"
+    yield from ((name, "dead letters") for name in (*map(topology.dead, queues), delays.UNROUTABLE) if name in rows)
+    yield from ((name, "delay queues") for name in map(delays.rung, range(delays.RUNGS)) if name in rows)
