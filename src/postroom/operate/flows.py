@@ -118,7 +118,7 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | N
     if event is None:
         raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
     steps = [name for name, at in times.items() if at >= times[step]]
-    taken = [(each.name, each.item) for row in rows if row.at >= times[step] and (each := taken_in(row))]
+    taken = [(took.name, took.item) for row in rows if row.at >= times[step] and (took := taken_in(row))]
     after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
     if after is None or action is not Action.ARM:
         raise has_gone_on
