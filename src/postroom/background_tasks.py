@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 class BackgroundTasks:
@@ -13,7 +15,7 @@ class BackgroundTasks:
         self._loop = loop
         self.running: dict[asyncio.Task[object], None] = {}  # a set in the order of their starts
 
-    def start(self, work: Coroutine[Any, Any, object]) -> "asyncio.Task[object]":
+    def start(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         task = (self._loop or asyncio.get_running_loop()).create_task(work)
         self.running[task] = None
         task.add_done_callback(self._ended)

@@ -152,6 +152,31 @@ def test_a_burial_that_cannot_be_recorded_is_postponed(
     assert not any(h.BURYING in letter.headers for letter in simulated.dead(queue))
 
 
+@pytest.mark.parametrize("grace", [1, 15])
+def test_a_stop_postpones_the_burials_that_are_not_recorded_yet(simulated: SimulatedStage, grace: int) -> None:
+    (simulated.folder / "hangs").touch()
+    simulated.publish("campaigns", ["mails", 4])
+    consumer = simulated.consumer("--all", "--grace", str(grace), app=STEPS)
+    simulated.until(lambda: len(simulated.ns("mail")) == 4)
+    time.sleep(1)
+    asked = time.monotonic()
+    assert simulated.stop(consumer) == 0
+    assert time.monotonic() - asked < grace + 4
+    (simulated.folder / "hangs").unlink()
+    simulated.consumer("--all", app=STEPS)
+    simulated.until(lambda: simulated.ns() == [4], 100)
+    assert sorted(simulated.ns("mail")) == [0, 1, 2, 3]
+
+
+def test_a_stop_stores_the_dead_letters_that_wait_for_on_buried(simulated: SimulatedStage) -> None:
+    for customer in range(4):
+        simulated.publish("mails", customer)
+    consumer = simulated.consumer("--queue", "mails", "--grace", "1", app=STEPS)
+    simulated.until(lambda: len(simulated.ns("mail")) == 4)
+    assert simulated.stop(consumer) == 0
+    assert len(simulated.dead("mails")) == 4
+
+
 def test_an_event_with_a_malformed_step_header_is_buried(simulated: SimulatedStage) -> None:
     simulated.publish("mails", 1, headers={h.STEP: "nonsense"})
     simulated.consumer("--all", app=STEPS)

@@ -12,6 +12,8 @@ RABBITMQ_WAITS = 3.0
 """Seconds for which the keys of a lost consumer wait there."""
 LAST_PUBLISHES = 2.0
 """Seconds for which a process that is stopped waits at least for what it is relaying. After that the relay dies."""
+ON_BURIED_WAIT = 10.0
+"""Seconds for which a burial waits at most for the application's hook."""
 LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
 """The harms after which a consumer may go on with an event that the broker has given to another."""
 
@@ -259,7 +261,7 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     if run.node not in fault.nodes or (fault.harm is Harm.KILL_EXECUTOR and run.pid != fault.pid):
         return False
     has_ended_it = fault.harm is Harm.KILL_EXECUTOR and run.outcome == "killed"  # however long it was silent
-    if fault.at > _settled(round, run.node, run.until) and not has_ended_it:
+    if fault.at > _outcome_stored(round, run) and not has_ended_it:
         return False
     match fault.harm:
         case Harm.KILL:
@@ -339,6 +341,14 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
         if not done and any(_voids(round, cause, event, run) for cause in causes for run in killed):
             return True
     return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
+
+
+def _outcome_stored(round: Round, run: Run) -> float:
+    """When the broker certainly knows the run's outcome. A burial waits for the application's ``on_buried``."""
+    settled = _settled(round, run.node, run.until)
+    if round.plan.on_buried is None or run.outcome == "done":
+        return settled
+    return _settled(round, run.node, settled + ON_BURIED_WAIT)
 
 
 def _settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:

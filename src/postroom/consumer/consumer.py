@@ -317,7 +317,7 @@ class Consumer:
         await unscheduled
         # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
         rest = 0.0 if self._stop.at_once.is_set() else deadline - time.monotonic()
-        await self._deliveries.settlement.finish(max(3.0, rest))
+        await self._deliveries.settlement.finish_before_exit(max(3.0, rest))
         await asyncio.gather(self._metrics.finish(), self._log.finish())
         await recording
         await self._deliveries.session.close()

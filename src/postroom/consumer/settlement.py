@@ -9,8 +9,9 @@ import math
 import random
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Final, Protocol, TypeVar
 
 from postroom.background_tasks import BackgroundTasks
 from postroom.brokers.session import Delivery, Session
@@ -31,10 +32,13 @@ from .queue_state import QueueState
 
 log = logging.getLogger("postroom")
 
+T = TypeVar("T")
+
 _HOST: Final = socket.gethostname()
 GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
 NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
 HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
+STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
 _NO_EXCEPTIONS: Final = {
     FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
     FailureKind.RETRY: "Retry",
@@ -372,25 +376,36 @@ class Settlement:
         return await self._session.bury(delivery, verdict.headers)
 
     async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
-        """Records the burial, and returns the problem if that fails. Otherwise it waits for the application's hooks,
-        for at most 10 s. After that the burial proceeds while they keep running."""
+        """Updates the event's flow and kept result, and returns the problem if that fails. Then waits up to
+        ``HOOKS_TIMEOUT`` for the application's hooks, which keep running if the burial proceeds without them."""
         if self._hooks is None:
             return ""
         burial = asyncio.current_task()
         assert burial is not None
         self._with_hooks.add(burial)
         try:
-            if problem := await self._hooks.record(delivery, headers):
+            recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
+            if problem := recording.result() if recording.done() else "the consumer is about to exit":
                 return problem
-            hooks = self.tasks.start(self._hooks.notify(delivery, headers))
-            self._with_hooks.add(hooks)
-            hooks.add_done_callback(self._with_hooks.discard)
-            done, _ = await asyncio.wait({hooks}, timeout=HOOKS_TIMEOUT)
+            notifying = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
         finally:
             self._with_hooks.discard(burial)
-        if not done:
-            log.warning("%s is buried before on_buried is done, which takes over %g s", name(delivery), HOOKS_TIMEOUT)
+        if not notifying.done():
+            why = "the consumer is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
+            log.warning("%s is buried before on_buried is done, because %s", name(delivery), why)
         return ""
+
+    async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
+        task = self.tasks.start(call)
+        self._with_hooks.add(task)
+        task.add_done_callback(self._with_hooks.discard)
+        await asyncio.wait({task, self._hurry}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        return task
+
+    @cached_property
+    def _hurry(self) -> asyncio.Future[None]:
+        """Is done when burials must no longer wait for hooks."""
+        return asyncio.get_running_loop().create_future()
 
     def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
         """Lets the event wait like a retry, so that it occupies no part of its queue's prefetch."""
@@ -437,6 +452,14 @@ class Settlement:
     async def finish(self, seconds: float) -> None:
         """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
         await self.tasks.wait(seconds)
+
+    async def finish_before_exit(self, seconds: float) -> None:
+        """Like ``finish``, but burials stop waiting for their hooks in time to be stored or postponed."""
+        await self.tasks.wait(seconds - STORING_TIME)
+        self._hurry.set_result(None)
+        deadline = time.monotonic() + STORING_TIME
+        while self.tasks.running and (left := deadline - time.monotonic()) > 0:  # a burial may start another task
+            await self.tasks.wait(left)
 
     def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
         return self._queues[event.delivery.queue].order_of(event)
