@@ -40,6 +40,7 @@ def expected() -> dict[str, list[float]]:
         "an event's id": [128, 255],  # see test_limits_without_a_constant
         "an event's name": of("wire.headers", "MAX_NAME_LENGTH"),
         "a key": of("queues.queue", "MAX_KEY_BYTES"),
+        "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
         "a delay": of("publish.publish", "MAX_DELAY", unit=DAY),
         "the backoff": of("policy.retry", "MAX_BACKOFF", unit=HOUR),
         "a wait for newer code": of("policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),

@@ -75,6 +75,8 @@ def buried(round: Round) -> Findings:
         for letter in event.letters:
             if not letter.reason:
                 yield "its dead letter gives no reason", [event]
+            elif "has rejected its message" in letter.reason and reasons.for_a_failed_retry(round, event):
+                continue
             elif not failed and not 0 < letter.crashes <= len(reasons.for_a_crash(round, event)):
                 how = "had attempts left" if event.runs else "never ran"
                 yield f"it {how}, but was buried: {letter.reason}", [event]

@@ -61,6 +61,18 @@ def for_a_lost_burial(round: Round, event: Event) -> list[Fault]:
     ]
 
 
+def for_a_failed_retry(round: Round, event: Event) -> list[Fault]:
+    """The faults that may have kept a Celery task from publishing its retry, whereupon Celery rejects the task."""
+    return [
+        fault
+        for run in event.runs
+        if event.workload.is_task and run.outcome == "failed"
+        for fault in round.faults
+        if fault.harm in (Harm.DISCONNECT, Harm.SILENCE) and run.node in fault.nodes
+        if fault.at < _settled(round, run.node, run.until) and run.until < fault.until
+    ]
+
+
 def for_an_overlap(round: Round, event: Event, run: Run, moment: float) -> list[Fault]:
     """The faults that let other consumers ignore this run at ``moment``, in a queue with order or limits."""
     return [
