@@ -48,6 +48,10 @@ def test_one_delivery_runs_a_flow_and_an_ended_flow_never_changes(data):
             assert stored == before
         if isinstance(arrived, Suspends | Restarts | Returns) and not (before and holds(before, lease)):
             assert (stored, action) == (before, Action.POSTPONE)
+        if isinstance(arrived, Suspends | Restarts | Returns) and action is not Action.POSTPONE:
+            # The executor may die before the action, and its event be buried for that.
+            (runner, *_) = [each for each in events if token_of(each) == before.runner]
+            assert transition(stored, Buried(runner, "it killed 3 executors")) == (stored, action)
         if stored is None:
             assert before is None
             continue

@@ -8,7 +8,7 @@ from typing import Any
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop
-from postroom.extensions.results.states import FlowState
+from postroom.extensions.results.states import ENDED, FlowState, StepState
 from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
 from postroom.queues.signals import Drop
@@ -90,7 +90,7 @@ def _is_acknowledged(message: Message, failed: FailedAttempt) -> bool:
 
 
 def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_cancelled: bool = False) -> None:
-    event = arrived.event
+    event, stored = arrived.event, None
     if has_flow(queue):
         store = FlowStore(queue)
         stored = store.load(event.id)
@@ -99,12 +99,17 @@ def _discard(queue: str, arrived: Buried | Dropped, failure: Failure, unless_can
         # A requeue of its parent publishes a child again, which must then find that it has ended.
         kept = MAX_RETENTION if h.STEP in event.headers else DEFAULT_RETENTION
         stored, action = store.apply(event.id, stored, arrived, kept)
+        if stored is not None and action is Action.ARM:
+            store.arm(event.id, stored)
         if action is not Action.REPORT:
             return
-        if stored is not None and stored.state is FlowState.CANCELLED:
+        if stored is not None and stored.state in ENDED:
             store.results.forget_steps(event.id)
     try:
         key = step_key_in(event)
     except ValueError:  # the header is absent or malformed, so no flow waits for this event
         return
-    FlowStore(key.queue).fail_item(key, failure)
+    if stored is not None and stored.state is FlowState.DONE:
+        FlowStore(key.queue).store_item(key, StepState.DONE, "", stored.result)
+    else:
+        FlowStore(key.queue).fail_item(key, failure)

@@ -29,8 +29,8 @@ responsible.
 
 ``Suspends``, ``Restarts``, ``Amends`` and ``Returns`` come from the running function, and count only while its
 delivery holds the lease; otherwise the event is postponed. ``Restarts`` ends a flow that has compensated. ``Buried``
-and ``Dropped`` count only for a responsible event, or without a row for a start. A late copy of the first start does
-not resume a dead flow.
+and ``Dropped`` count only for a responsible event, or without a row for a start. If the buried event has itself
+ended or suspended the flow, its action is repeated. A late copy of the first start does not resume a dead flow.
 """
 
 from enum import Enum, auto
@@ -290,9 +290,14 @@ def _rewound(stored: Stored | None, arrived: Rewind) -> Transition:
 def _discarded(stored: Stored | None, arrived: Buried | Dropped) -> Transition:
     if stored is None:
         return None, Action.IGNORE if h.RUNNER in arrived.event.headers else Action.REPORT
+    token = token_of(arrived.event)
+    # The executor may have died after it stored the flow's state, and no redelivery will now do what was left.
+    if isinstance(arrived, Buried) and stored.state in ENDED and token == stored.runner:
+        return stored, Action.REPORT
+    if isinstance(arrived, Buried) and stored.state in SUSPENDED and token == stored.record.previous:
+        return stored, Action.ARM
     if stored.state in ENDED or not _is_responsible(stored, arrived.event):
         return stored, Action.IGNORE
-    token = token_of(arrived.event)
     if isinstance(arrived, Dropped):
         return Stored(FlowState.CANCELLED, token), Action.REPORT
     record = replace(stored.record, step="", suspension=Suspension(), reason=arrived.reason)
