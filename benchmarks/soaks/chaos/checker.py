@@ -120,7 +120,8 @@ def bounds(round: Round) -> Findings:
         if not crashes and failures <= workload.max_attempts:
             continue
         faults = [fault for fault in reasons.for_a_second_copy(round, event, math.inf) if fault not in crashes]
-        kills = sum(fault.harm is Harm.KILL_EXECUTOR for fault in faults)  # each loses an outcome, but copies nothing
+        # A kill loses an outcome but copies nothing, unless a Celery task has published its retry and runs again.
+        kills = 0 if workload.acks_late else sum(fault.harm is Harm.KILL_EXECUTOR for fault in faults)
         lives = (1 + len(event.requeues)) * (1 + len(faults) - kills)
         # A batch is halved until the event is alone. Each crash of a task counts.
         among_others = 0 if workload.is_task else (workload.batch_size or 1).bit_length()
