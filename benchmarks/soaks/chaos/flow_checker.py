@@ -70,7 +70,7 @@ def flow_result(round: Round) -> Findings:
 
 def step_repeated(round: Round) -> Findings:
     """A step runs again only after a failure, a requeue, or a fault that came before its checkpoint. One fault
-    explains one run."""
+    explains one run. If the step has buried a child flow, the fault may also undo the burial of each parent."""
     for flow in round.flows:
         for step, runs in flow.steps.items():
             for count, run in enumerate(runs[1:], 1):
@@ -79,7 +79,7 @@ def step_repeated(round: Round) -> Findings:
                 requeues = sum(requeue.at < run.at for requeue in flow.requeues)
                 burials = sum(other.outcome == "buried" for other in earlier)
                 faults = reasons.for_a_repeated_step(round, flow, earlier, run)
-                if count > retries + min(requeues, burials) + len(faults):
+                if count > retries + min(requeues, burials) + len(faults) * (len(step.place) if burials else 1):
                     yield f"step {step.name} ran again without a documented reason", [flow]
                     break
 
