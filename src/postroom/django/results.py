@@ -5,10 +5,12 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
+from postroom import threads
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
 from postroom.outbox.dialect import RESULTS, Dialect
 
+from .connections import close_or_warn
 from .inbox import execute
 
 
@@ -35,3 +37,6 @@ class DjangoResults:
                 raise PostroomError(f"database {self._alias!r} cannot remember this: {error}") from error
             database.close()  # it may be lost
             raise BrokerError(f"database {self._alias!r}: {error}") from error
+        finally:
+            if threads.serving():  # no event cleans up on a thread of Postroom's own
+                close_or_warn(self._alias, database.close)

@@ -4,10 +4,12 @@ import time
 from collections.abc import Iterator
 from importlib import import_module
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from django.conf import settings
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 
 from postroom import Queue, Run, cancel_event, event_status, flow, idempotency_key, notify_flow, queue_json_publish
 from postroom.django.models import Result
@@ -226,3 +228,17 @@ def test_a_call_that_is_added_before_an_unfinished_once_never_gets_its_result(
     event = queue_json_publish("entries", 7)
     postroom.drain(raises=False)
     assert (event_status("entries", event).state, entries()) == (state, booked)
+
+
+def test_reserving_a_key_leaves_no_connection_open(postroom: Room, own_queues: None) -> None:
+    """Django's pool would never get it back."""
+    opened: list[Any] = []
+
+    def note(connection: Any, **_: object) -> None:
+        opened.append(connection)
+
+    flow("payments")(lambda run: run.step(idempotency_key))
+    queue_json_publish("payments", None)
+    connection_created.connect(note)
+    postroom.drain()
+    assert [each for each in opened if each is not connections[each.alias] and each.connection is not None] == []
