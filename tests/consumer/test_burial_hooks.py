@@ -177,6 +177,17 @@ def test_a_stop_stores_the_dead_letters_that_wait_for_on_buried(simulated: Simul
     assert len(simulated.dead("mails")) == 4
 
 
+def test_a_burial_that_cannot_be_recorded_is_reported_as_a_failure(simulated: SimulatedStage) -> None:
+    (simulated.folder / "fails").touch()
+    simulated.publish("campaigns", ["mails", 1])
+    simulated.consumer("--all", app=STEPS)
+    time.sleep(60)
+    (report,) = simulated.broker.reports({"mails": 1}, 5)
+    assert [(each.attempts > 3, each.error) for each in report.failures.latest] == [
+        (True, "a burial that cannot be recorded")
+    ]
+
+
 def test_an_event_with_a_malformed_step_header_is_buried(simulated: SimulatedStage) -> None:
     simulated.publish("mails", 1, headers={h.STEP: "nonsense"})
     simulated.consumer("--all", app=STEPS)

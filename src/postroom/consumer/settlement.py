@@ -412,6 +412,7 @@ class Settlement:
         later = policy.burial_postponed(verdict, self.moment().now)
         text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
         log.error(text, name(event.delivery), duration(later.delay), problem)
+        self._note_failure(event.delivery, "a burial that cannot be recorded")
         self._carry_out(event, later)
 
     def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
