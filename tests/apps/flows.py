@@ -55,6 +55,29 @@ def killed(run: Run):
     return run.step(lambda: current_event().attempt)
 
 
+def dies(name):
+    note("begin", n=name)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@flow(Queue("deadly", None, backoff=0.01), dedicated=True)
+def deadly(run: Run):
+    try:
+        run.options(max_attempts=1).step(dies, "step")
+    except StepFailed as failed:
+        (item,) = run.options(max_attempts=1).each(dies, ["item"], return_exceptions=True)
+        return [str(failed), str(item)]
+
+
+@flow(Queue("async_deadly", None, backoff=0.01), dedicated=True)
+async def async_deadly(run: AsyncRun):
+    try:
+        await run.options(max_attempts=1).step(dies, "step")
+    except StepFailed as failed:
+        (item,) = await run.options(max_attempts=1).each(dies, ["item"], return_exceptions=True)
+        return [str(failed), str(item)]
+
+
 def slow():
     note("begin", n="slow")
     time.sleep(1.5)

@@ -195,16 +195,17 @@ frameworks = pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
 
 
 class Shop:
-    """An application with the workers above."""
+    """An application with the workers above, and with the code in ``more``."""
 
-    def __init__(self, folder: Path, framework: str, database: Database, **django: Any) -> None:
+    def __init__(self, folder: Path, framework: str, database: Database, more: str = "", **django: Any) -> None:
         self.folder = folder
         self.database = database
         self.site = project(folder, database.django | django, "INSTALLED_APPS = ['postroom.django', 'shop']")
         head = f"SLOW, URL = {SLOW[database.kind]!r}, {database.url!r}\n"
         (folder / "shop").mkdir()
         (folder / "shop/__init__.py").touch()
-        (folder / "shop/workers.py").write_text(head + (DJANGO if framework == "django" else SQLALCHEMY) + WORKERS)
+        head += DJANGO if framework == "django" else SQLALCHEMY
+        (folder / "shop/workers.py").write_text(head + WORKERS + more)
         (folder / "notes").touch()
         self.command = [str(PROJECT / "manage.py"), "process_queue"]
         if framework == "sqlalchemy":
@@ -342,3 +343,157 @@ def test_postgresql_ends_the_statement_of_a_killed_executor(
         (tmp_path / "killed").touch()
         os.kill(int(shop.notes()[-1].removeprefix("pid ")), signal.SIGKILL)
         eventually(lambda: shop.running() == 0)
+
+
+SLOW_TO_CANCEL = """
+def slow_to_cancel():
+    connection.cursor().execute(
+        "DO $$ BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(5); END $$"
+    )
+
+@flow("slow_to_cancel", dedicated=True)
+def goes_on(run) -> None:
+    with suppress(StepFailed):
+        run.options(**limited).step(slow_to_cancel)
+    try:
+        note("next step", run.options(max_attempts=1).step(quick))
+    except StepFailed as failed:
+        note(repr(failed))
+"""
+
+
+@on_postgres
+def test_the_next_step_does_not_find_a_statement_that_is_slow_to_cancel(tmp_path: Path, database: Database) -> None:
+    shop = Shop(tmp_path, "django", database, SLOW_TO_CANCEL)
+    shop.publish("slow_to_cancel", None)
+    with shop.consuming("slow_to_cancel"):
+        eventually(shop.notes, seconds=STARTING)
+    assert shop.notes() == ["next step 1"]
+
+
+LEFT_BEHIND = """
+async def give_up_on_a_call():
+    loop, release = asyncio.get_running_loop(), threading.Event()
+
+    def block():
+        connection.set_schema("other")
+        loop.call_soon_threadsafe(timeout.reschedule, 0)
+        release.wait()
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as timeout:
+            await on_thread(block)()
+    return release
+
+@job(max_attempts=1)
+async def tenant() -> None:
+    await on_thread(lambda: connection.set_schema("acme"))()
+    release = await give_up_on_a_call()
+    note("tenant", await on_thread(lambda: connection.schema_name)())
+    release.set()
+
+@job(max_attempts=1)
+async def atomic() -> None:
+    await on_thread(transaction.atomic().__enter__)()
+    asyncio.get_running_loop().call_later(0.1, (await give_up_on_a_call()).set)
+    note("atomic", await on_thread(lambda: connection.in_atomic_block)())
+"""
+
+
+@on_postgres
+def test_an_event_that_gives_up_on_a_call_keeps_its_tenant_and_its_transaction(
+    tmp_path: Path, database: Database
+) -> None:
+    shop = Shop(tmp_path, "django", database, LEFT_BEHIND, ENGINE="django_tenants.postgresql_backend")
+    with (tmp_path / "its_settings.py").open("a") as settings:
+        settings.write("\nINSTALLED_APPS += ['django.contrib.contenttypes']\n")
+    shop.publish("tenant", {})
+    shop.publish("atomic", {})
+    with shop.consuming("tenant", "atomic"):
+        eventually(lambda: len(shop.notes()) == 2, seconds=STARTING)
+    assert sorted(shop.notes()) == ["atomic True", "tenant acme"]
+
+
+ONCE = """
+from postroom.sqlalchemy import current_session
+
+def enter(name):
+    sql = f"INSERT INTO entries VALUES ('{name}') RETURNING name"
+    return current_session().scalar(text(sql)) if "engine" in globals() else ask(sql)
+
+def report(name, results):
+    note(name, "failed" if isinstance(results[0], StepFailed) else results[0])
+
+@flow("make_tables")
+def make_tables(run) -> None:
+    run.once(note, "tables")
+
+@flow("commits", dedicated=True)
+def commits(run) -> None:
+    try:
+        report("step", [run.options(**limited).once(enter, "step")])
+    except StepFailed as failed:
+        report("step", [failed])
+    report("item", run.options(**limited).each(enter, ["item"], once=True, return_exceptions=True))
+
+given_up = threading.Event()
+
+def enter_late():
+    enter("late")
+    given_up.wait()
+
+@flow("async_commits")
+async def async_commits(run) -> None:
+    try:
+        report("async", [await run.options(**limited).once(enter, "async")])
+    except StepFailed as failed:
+        report("async", [failed])
+    items = await run.options(**limited).each(enter, ["async item"], once=True, return_exceptions=True)
+    report("async item", items)
+
+@flow("too_late")
+async def too_late(run) -> None:
+    try:
+        await run.options(**limited).once(enter_late)
+    except StepFailed as failed:
+        given_up.set()
+        report("late", [failed])
+"""
+
+# A COMMIT that waits for a synchronous replica also succeeds when it is cancelled. One request to cancel may reach
+# the trigger twice.
+SLOW_COMMIT = """
+CREATE TABLE entries (name text);
+CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+        BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(0.2); END;
+        RETURN NULL;
+    EXCEPTION WHEN query_canceled THEN RETURN NULL;
+    END $$;
+CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON entries INITIALLY DEFERRED
+    FOR EACH ROW WHEN (NEW.name <> 'late') EXECUTE FUNCTION wait()
+"""
+
+
+@on_postgres
+@frameworks
+def test_a_step_of_once_that_is_over_its_time_limit_fails_only_if_it_does_not_commit(
+    tmp_path: Path, framework: str, database: Database
+) -> None:
+    shop = Shop(tmp_path, framework, database, ONCE)
+    if framework == "django":
+        assert shop.site.python(str(PROJECT / "manage.py"), "migrate", "--skip-checks").returncode == 0
+    with closing(database.connect()) as connection, closing(connection.cursor()) as cursor:
+        connection.autocommit = True
+        cursor.execute(SLOW_COMMIT)
+        queues = ["commits", "async_commits", "too_late"]
+        shop.publish("make_tables", None)
+        with shop.consuming(*queues, "make_tables", "commits.steps", "async_commits.steps"):
+            shop.wait_for("tables")
+            for queue in queues:
+                shop.publish(queue, None)
+            eventually(lambda: len({*shop.notes()}) == 6, shop.notes, STARTING)
+        cursor.execute("SELECT name FROM entries ORDER BY name")
+        entries = [name for (name,) in cursor.fetchall()]
+    assert entries == ["async", "async item", "item", "step"]
+    assert {*shop.notes()} == {"tables", "late failed", *(f"{name} {name}" for name in entries)}

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NoReturn, TypeVar
@@ -20,6 +20,7 @@ from postroom.wire.message import Message
 
 from . import database_broker, manage
 from .connection_pools import connection_pools
+from .connections import around_step
 from .inbox import Inbox
 from .management.light import become_consumer_early
 from .outbox import (
@@ -87,10 +88,11 @@ class DjangoDatabase:
     def call_blocking(self, act: Callable[[], T]) -> T:
         return act()
 
-    def around_step(self) -> nullcontext[None]:
-        return nullcontext()
+    def around_step(self) -> AbstractContextManager[None]:
+        return around_step()
 
-    around_async_step = around_step
+    def around_async_step(self) -> nullcontext[None]:
+        return nullcontext()
 
     def call_in_thread(self, act: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(act)()

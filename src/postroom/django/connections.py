@@ -83,6 +83,16 @@ def _after_cancellation(execute: Callable[..., Any], sql: object, params: object
     return execute(sql, params, many, context)
 
 
+@contextmanager
+def around_step() -> Iterator[None]:
+    """Surrounds a step of a flow. If its statement is still being cancelled, the next step gets a new connection."""
+    try:
+        yield
+    finally:
+        if (use := _unfinished.latest) is not None and use.watch is not None and use.watch.is_cancelling():
+            use.change_scope()
+
+
 def keep_caches() -> None:
     """Makes Django keep its cache clients for each thread, as it does with databases. By default it keeps them in the
     context, which is new for each event, so each event would connect again."""
@@ -164,6 +174,9 @@ def _in_this_task() -> Iterator[None]:
     yield
 
 
+_Tenants = dict[str, tuple[Any, bool]]
+"""The arguments of django-tenants' ``set_tenant`` for each alias."""
+
 _idle: list[ThreadPoolExecutor] = []
 """The threads of ``sync_to_async`` that no event uses. Their connections live as long as CONN_MAX_AGE says."""
 
@@ -171,7 +184,8 @@ _idle: list[ThreadPoolExecutor] = []
 class _EventThread:
     """Runs one event's calls of ``sync_to_async`` on a thread that no other event uses meanwhile. By default all
     tasks share one thread, and so one connection. A task that outlives the event gets another thread, and so does
-    the event if it no longer waits for a call that is still running."""
+    the event if it no longer waits for a call that is still running. Its tenant moves with it, but a transaction
+    cannot, so an event that has one open stays on its thread."""
 
     def __init__(self) -> None:
         self._taken: tuple[ThreadPoolExecutor, Future[_Use]] | None = None
@@ -184,16 +198,20 @@ class _EventThread:
         task = asyncio.current_task()
         while self._calls and self._calls[0][0].done():  # the thread runs them in order
             del self._calls[:1]
+        tenants: _Tenants = {}
         for call, its in self._calls[:1]:
             # A task awaits its call. If it has ended, or makes the next one, it was cancelled while it waited.
             if call.running() and its is not None and (its is task or its.done()):
-                self._release(succeeded=False)
+                assert self._taken is not None
+                if not (busy := self._taken[1].result()).in_transaction:
+                    tenants = busy.tenants
+                    self._release(succeeded=False)
         if self._taken is None:
             try:
                 thread = _idle.pop()
             except IndexError:
                 thread = ThreadPoolExecutor(1)
-            self._taken = thread, thread.submit(_Use)
+            self._taken = thread, thread.submit(_begin, tenants)
         thread, use = self._taken
         call = thread.submit(_call, use, statements.call_on_thread(), function)
         self._calls.append((call, task))
@@ -216,10 +234,21 @@ class _EventThread:
             cleaned.add_done_callback(lambda _: _idle.append(thread))
 
 
+def _begin(tenants: _Tenants) -> "_Use":
+    use = _Use()
+    for alias, tenant in tenants.items():
+        connections[alias].set_tenant(*tenant)  # type: ignore[attr-defined]
+    use.tenants = tenants
+    return use
+
+
 def _call(use: "Future[_Use]", call: AbstractContextManager[None], function: Callable[[], Any]) -> Any:
     with call:
         use.result().change_scope()
-        return function()
+        try:
+            return function()
+        finally:
+            use.result().note_state()
 
 
 def _of_late_task(late: dict[asyncio.Task[Any], _EventThread]) -> _EventThread:
@@ -253,6 +282,8 @@ class _Use:
         self._states: dict[str, WrapperState] = {}
         self._databases: dict[str, Any] = {}
         self.watch: statements.Watch | None = None  # it begins with the first connection
+        self.tenants: _Tenants = {}
+        self.in_transaction = False
         _unfinished.latest = self
         for each in _wrappers():
             if each.in_atomic_block:
@@ -280,6 +311,16 @@ class _Use:
             _checking_client.add(driver)
             if drivers.PostgreSQL(driver).is_idle:
                 drivers.check_client(driver, driver.info.backend_pid)
+
+    def note_state(self) -> None:
+        """Sets ``tenants`` and ``in_transaction`` to what a call of ``sync_to_async`` has left for the next one."""
+        own = [each for each in _wrappers() if each.alias not in self._held]
+        self.in_transaction = any(each.in_atomic_block for each in own)
+        self.tenants = {
+            each.alias: (each.tenant, each.include_public_schema)
+            for each in own
+            if hasattr(each, "include_public_schema")
+        }
 
     def change_scope(self) -> None:
         """Passes the connections on to the current scope."""

@@ -178,6 +178,12 @@ class Watch:
             for done in self._requests.copy():
                 done.wait(until - time.monotonic())
 
+    def is_cancelling(self) -> bool:
+        """Returns whether a cancellation has yet to take effect. Only the thread of the connections may call it."""
+        if not self._has_cancelled:
+            return False
+        return bool(self._requests) or any(each.may_be_busy(is_own_thread=True) for each in self._connections())
+
     def recover(self, until: float) -> None:
         """Makes the calling thread's connections usable again, if their statements end before that monotonic time."""
         if self._has_cancelled and self._thread == threading.get_ident():

@@ -60,6 +60,15 @@ def test_attempts_and_crashes_are_counted_for_each_step(stage):
     assert result(stage, "killed", event) == 1
 
 
+@pytest.mark.parametrize("queue", ["deadly", "async_deadly"])
+def test_a_crash_uses_up_one_of_the_attempts_of_a_step(stage, queue):
+    event = queue_json_publish(queue, None)
+    stage.consumer("--queue", queue, "--queue", f"{queue}.steps", app=APP)
+    stage.until(lambda: event_status(queue, event).state in ("done", "dead"))
+    assert stage.ns("begin") == ["step", "item"]
+    assert ["its executor was killed" in error for error in result(stage, queue, event)] == [True, True]
+
+
 def test_a_step_may_have_its_own_time_limit(stage):
     event = queue_json_publish("limited", None)
     stage.consumer("--queue", "limited", app=APP)

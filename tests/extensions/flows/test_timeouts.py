@@ -2,9 +2,10 @@
 
 import asyncio
 
+import anyio
 import pytest
 
-from postroom import event_status, flow, queue_json_publish
+from postroom import Queue, StepFailed, event_status, flow, queue_json_publish
 from tests.extensions.flows.effects import do, effects, result_of
 
 
@@ -40,3 +41,41 @@ def test_one_that_has_ended_or_has_no_deadline_is_allowed(postroom):
         return timeout.expired()
 
     assert result_of(postroom, "shop") is False
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_one_that_fires_when_the_step_has_ended_does_not_change_its_outcome(postroom, fails):
+    async def charge(expire):
+        effects.append("charge")
+        expire()
+        if fails:
+            raise ConnectionError("declined")
+
+    @flow(Queue("shop", max_attempts=1))
+    async def sell(run):
+        try:
+            async with asyncio.timeout(None) as limit:
+                await run.step(lambda: charge(lambda: limit.reschedule(0)))
+        except StepFailed as failed:
+            return failed.error
+        return "charged"
+
+    assert result_of(postroom, "shop") == ("ConnectionError" if fails else "charged")
+    assert effects == ["charge"]
+
+
+def test_max_attempts_holds_in_a_cancel_scope_of_anyio(postroom):
+    """Such a scope cancels the task again at each await."""
+
+    async def charge(cancel):
+        effects.append("charge")
+        cancel()
+        await asyncio.Event().wait()
+
+    @flow(Queue("shop", max_attempts=1))
+    async def sell(run):
+        with pytest.raises(StepFailed, match="was cancelled"), anyio.CancelScope() as scope:
+            await run.step(lambda: charge(scope.cancel))
+
+    result_of(postroom, "shop")
+    assert effects == ["charge"]

@@ -13,6 +13,7 @@ from postroom.queues.signals import EventCancelled, TimeLimitReached
 from postroom.runtime import statements
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.runtime import current
+from postroom.threads import into, new_lock
 from postroom.wire import headers as h
 
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ MAX_THREADS: Final = 1000
 """As many as a worker's ``concurrency`` can be. They are started when needed."""
 TIME_LIMIT_MARGIN: Final = 1.0
 """Seconds by which the consumer's time limit for an async step follows the step's own."""
+
+POLL_INTERVAL: Final = 0.01
+"""Seconds between the checks of a cancelled task whether its call on a thread has ended."""
 
 _CANCELLED: Final = (
     "the step was cancelled while it ran, for example by asyncio.timeout. To limit its time, use "
@@ -97,6 +101,30 @@ async def call_in_thread(act: Callable[[], T]) -> T:
             raise
     # asyncio has replaced the exception by a copy, which has no traceback and which ``Execution`` does not recognise.
     raise timeouts[0]
+
+
+async def call_to_the_end(attempt: Attempt, act: Callable[[], None]) -> bool:
+    """Does what ``call_in_thread`` does, but only the consumer can interrupt it. Returns whether something else, such
+    as ``asyncio.timeout``, has cancelled the task meanwhile."""
+    import asyncio
+    from concurrent.futures import Future
+
+    outcome: Future[None] = Future()
+    begun, was_cancelled = new_lock(), False
+
+    def call() -> None:
+        if begun.acquire(blocking=False):
+            into(outcome, act)
+
+    while not outcome.done():
+        try:
+            await (asyncio.sleep(POLL_INTERVAL) if begun.locked() else call_in_thread(call))
+        except asyncio.CancelledError:
+            if attempt.interruption() is not None:
+                raise
+            was_cancelled = True
+    outcome.result()
+    return was_cancelled
 
 
 @cache

@@ -1,6 +1,8 @@
 """Steps that run in a transaction of the application's database, which also stores their result."""
 
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -9,8 +11,9 @@ from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
 from postroom.runtime.runtime import current
+from postroom.threads import new_lock
 
-from .calling import call_in_thread
+from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of
 from .history import ONCE
 from .step_key import StepKey
@@ -48,9 +51,37 @@ async def in_async_transaction(run: Callable[[Callable[[], Any]], Encoded], act:
     """Calls ``run``, which calls ``in_transaction``, with a blocking form of a step of an async flow. A plain
     function runs in a thread, and an async one on the event loop."""
     if not is_async(act.func):
-        return await call_in_thread(partial(run, act))
+        return await _on_thread(run, act)
     bridge = _bridge(act.func)
     return await bridge.run(partial(run, lambda: bridge.wait(act())))
+
+
+async def _on_thread(run: Callable[[Callable[[], Any]], Encoded], act: Callable[[], Any]) -> Encoded:
+    """The thread goes on if the task is cancelled. So its transaction is then rolled back, or, if it has begun to
+    commit, awaited. Otherwise it could commit after the flow has been told that the step has failed."""
+    import asyncio
+
+    decided, ended = new_lock(), threading.Event()
+
+    def unless_cancelled() -> Any:
+        value = act()
+        if not decided.acquire(blocking=False):
+            raise PostroomError("the step was interrupted, so its transaction is rolled back")
+        return value
+
+    def call() -> Encoded:
+        try:
+            return run(unless_cancelled)
+        finally:
+            ended.set()
+
+    try:
+        return await call_in_thread(call)
+    except asyncio.CancelledError:
+        if not decided.acquire(blocking=False):
+            while not ended.is_set():
+                await asyncio.sleep(POLL_INTERVAL)
+        raise
 
 
 def check_step(function: Callable[..., Any], may_be_async: bool, once: bool) -> None:
@@ -81,6 +112,15 @@ def has_committed(using: str | None, key: StepKey, unique: str) -> bool:
     return (
         database is not None and Results(database.results(using), key.queue).one(key.flow, ONCE + unique) is not None
     )
+
+
+def result_despite_failure(using: str | None, key: StepKey, unique: str) -> Encoded | None:
+    """Returns the result of a step that has raised although its transaction has committed, as after a time limit
+    during the COMMIT. Returns None if it has not, or if the database does not answer."""
+    with suppress(PostroomError):
+        if (row := Results(_database(key.step).results(using), key.queue).one(key.flow, ONCE + unique)) is not None:
+            return row.body, row.source
+    return None
 
 
 @cache

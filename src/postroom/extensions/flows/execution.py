@@ -26,7 +26,7 @@ from postroom.wire.message import Message, new_id
 from postroom.wire.reply import WrongReply
 
 from .definition import Definition, StepOptions
-from .exactly_once import Encoded, check_step, has_committed, in_transaction
+from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure
 from .failure import Failure, failure_of, is_last
 from .fingerprint import Source, details_in, source_in
 from .functions import name_of, result_type
@@ -278,7 +278,8 @@ class Execution:
         return structs.replace(step.source, shape=shape).text(), body
 
     def fail(self, step: Step, error: BaseException) -> None:
-        """Raises StepFailed after the step's last attempt. Otherwise unwinds the function, so that it is retried."""
+        """Raises StepFailed after the step's last attempt, unless its transaction has committed, which finishes it.
+        After an earlier attempt it unwinds the function, so that it is retried."""
         assert step.source is not None
         self._attempt.restart_time_limit()
         if self._leave is not None:
@@ -290,6 +291,9 @@ class Execution:
         if not is_last(error, self.definition.rules, attempt, queue.max_attempts, step.options.max_attempts):
             self._attempt.max_attempts = step.options.max_attempts
             raise error
+        if step.once and (result := result_despite_failure(self.definition.using, self._key(step), step.key)):
+            self.finish(step, result)
+            return
         failure = failure_of(error)
         body = msgspec.json.encode(failure)
         step.row = self.journal.checkpoint(step.name, StepState.FAILED, step.source.text(), body)

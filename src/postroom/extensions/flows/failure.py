@@ -9,6 +9,8 @@ from postroom.errors import StepFailed
 from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import Bury, Signal, TimeLimitReached
+from postroom.wire import headers as h
+from postroom.wire.message import Headers
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
 """The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""
@@ -53,3 +55,11 @@ def is_last(
     if isinstance(error, Signal) or rule.drop:
         return isinstance(error, Bury)
     return attempt >= (rule.max_attempts or own or max_attempts)
+
+
+def check_attempts(headers: Headers, own: int | None) -> None:
+    """Raises Bury if a crash has ended the last of a step's ``own`` attempts. The consumer retries the event all the
+    same, because it knows only the queue's limits."""
+    error = h.text(headers, h.LAST_ERROR)
+    if own and h.CRASHES in headers and error.startswith("its executor ") and h.number(headers, h.ATTEMPTS) >= own:
+        raise Bury(error)

@@ -9,14 +9,15 @@ from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
 
 from postroom.errors import StepFailed
 from postroom.queues.queue import Queue
+from postroom.queues.signals import Retry
 from postroom.runtime.attempt import current_attempt
 
 from . import steps
-from .calling import call_in_thread, call_step, idempotent, idempotent_async
+from .calling import call_in_thread, call_step, call_to_the_end, idempotent, idempotent_async
 from .definition import StepOptions
 from .exactly_once import in_async_transaction
 from .execution import Execution, Pause, Step
-from .failure import FAILURES
+from .failure import FAILURES, check_attempts
 from .functions import is_async
 from .timeouts import is_under_timeout
 
@@ -115,6 +116,7 @@ class Run(_Operations):
                 execution.start(step)
                 act = partial(function, *args, **kwargs)
                 try:
+                    check_attempts(execution.journal.event.headers, self._options.max_attempts)
                     with idempotent(partial(execution.use_key, step)):
                         result = execution.run_once(step, act) if once else execution.encode(step, act())
                 except FAILURES as error:
@@ -233,13 +235,29 @@ class AsyncRun(_Operations):
             if step.row is None:
                 await (call_in_thread if once else self._unless_cancelled)(partial(execution.start, step))
                 try:
+                    check_attempts(execution.journal.event.headers, self._options.max_attempts)
                     result = await self._call(step, partial(function, *args, **kwargs), once)
                 except FAILURES as error:
-                    await call_in_thread(partial(execution.fail, step, error))
+                    await call_to_the_end(current_attempt(), partial(execution.fail, step, error))
                 else:
-                    if not await execution.try_finish(step, result):
-                        await call_in_thread(partial(execution.finish, step, result))
+                    await self._finish(step, result)
             return await self._unless_cancelled(partial(execution.result_of, step))
+
+    async def _finish(self, step: Step, result: tuple[bytes, str]) -> None:
+        """Stores a step's result. If a timeout of the flow's own fires meanwhile, it has no step to fail, so the flow
+        is replayed without using up an attempt."""
+        import asyncio
+
+        execution, attempt, was_cancelled = self._execution, current_attempt(), False
+        try:
+            if await execution.try_finish(step, result):
+                return
+        except asyncio.CancelledError:
+            if attempt.interruption() is not None:
+                raise
+            was_cancelled = True
+        if await call_to_the_end(attempt, partial(execution.finish, step, result)) or was_cancelled:
+            raise Retry("the flow continues with its next step", after=0)
 
     async def _unless_cancelled(self, act: Callable[[], T]) -> T:
         """Calls a method that blocks only if the flow is cancelled."""

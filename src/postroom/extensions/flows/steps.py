@@ -29,8 +29,8 @@ from postroom.wire.reply import WrongReply
 
 from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import Definition, StepOptions
-from .exactly_once import Encoded, check_step, in_async_transaction, in_transaction
-from .failure import FAILURES, Failure, failure_of, is_last
+from .exactly_once import Encoded, check_step, in_async_transaction, in_transaction, result_despite_failure
+from .failure import FAILURES, Failure, check_attempts, failure_of, is_last
 from .functions import (
     as_json,
     function_at,
@@ -231,10 +231,12 @@ async def run_call_async(definition: Definition, attempt: Attempt, call: Call) -
                 value = await call_step(attempt, lambda: awaitable, limit)
         return Finished(*result_type(function).encode(value, definition.steps.max_bytes))
     except FAILURES as error:
-        return _failed(definition, attempt, call, error)
+        failed = partial(_failed, definition, attempt, call, error)
+        return await call_in_thread(failed) if call.once else failed()
 
 
 def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], "partial[Any]"]:
+    check_attempts(attempt.messages[0].headers, call.max_attempts or None)
     key = step_key_in(attempt.messages[0])
     attempt.events[0].progress(text=f"{key.flow}: {key.step} {key.item} of {key.count}")
     if call.timeout:
@@ -247,11 +249,15 @@ def _prepare(attempt: Attempt, call: Call) -> tuple[Callable[..., Any], "partial
 def _once(definition: Definition, attempt: Attempt, function: Callable[..., Any], act: Callable[[], Any]) -> Encoded:
     event, encode = attempt.messages[0], result_type(function).encode
     key, max_bytes = step_key_in(event), definition.steps.max_bytes
-    unique = event.id if key.seed else f"{key.step} {key.item}"
+    unique = _unique(event, key)
     return in_transaction(definition.using, key, unique, lambda: encode(act(), max_bytes), not key.seed)
 
 
-def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Failure:
+def _unique(event: Message, key: StepKey) -> str:
+    return event.id if key.seed else f"{key.step} {key.item}"
+
+
+def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseException) -> Finished | Failure:
     own, number = call.max_attempts or None, attempt.events[0].attempt
     # A result that does not fit is final, because the step has had its effect.
     if not isinstance(error, WrongReply) and not is_last(
@@ -260,6 +266,8 @@ def _failed(definition: Definition, attempt: Attempt, call: Call, error: BaseExc
         attempt.max_attempts = own
         raise error
     key = step_key_in(attempt.messages[0])
+    if call.once and (result := result_despite_failure(definition.using, key, _unique(attempt.messages[0], key))):
+        return Finished(*result)
     which = (key.step, key.item, key.count)
     log.warning("%s %s: step %r %d of %d was given up", key.queue, key.flow, *which, exc_info=error)
     return failure_of(error)
