@@ -399,7 +399,8 @@ class Settlement:
         task = self.tasks.start(call)
         self._with_hooks.add(task)
         task.add_done_callback(self._with_hooks.discard)
-        await asyncio.wait({task, self._hurry}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        either: set[asyncio.Future[Any]] = {task, self._hurry}
+        await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         return task
 
     @cached_property
