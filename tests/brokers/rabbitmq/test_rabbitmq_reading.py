@@ -1,5 +1,6 @@
 """Reading deletes no event and runs none early, whatever policy is set, and a reader never hides events silently."""
 
+import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -10,10 +11,11 @@ from postroom.brokers.base import Broker, EventState, SweepAction
 from postroom.brokers.rabbitmq import delays, readers
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.browse import PREFETCH, Browser
-from postroom.errors import BrokerError
+from postroom.brokers.rabbitmq.browse import PAGE_SIZE, PREFETCH, Browser
+from postroom.errors import BrokerError, NotPublished
 from postroom.operate.listing import listing
 from postroom.operate.problems.finder import ProblemFinder
+from postroom.wire.message import Message
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -192,3 +194,60 @@ def test_events_that_another_reader_holds_are_not_reported_as_absent(
     host.bury(1)
     host.broker.publish("mails", [message()], 600, PATIENCE)
     host.broker._request(hold)
+
+
+def test_dead_letters_outlast_requeueing_into_a_full_queue(host: Host) -> None:
+    def is_full() -> bool:
+        try:
+            host.broker.publish("mails", [message()], 0, PATIENCE)
+        except NotPublished:
+            return True
+        return False
+
+    buried = host.bury()
+    host.set_policy('{"delivery-limit": 1, "max-length": 3}')
+    eventually(is_full)
+    for _ in range(READS):
+        with pytest.raises(BrokerError, match="the queue is full"):
+            host.broker.sweep_dead("mails", lambda _: SweepAction.REQUEUE)
+    assert ids(letters(host.broker, "mails")) == buried
+
+
+@pytest.mark.parametrize("error", [BrokenPipeError, SystemExit, KeyboardInterrupt])
+def test_dead_letters_outlast_an_interrupted_reader(host: Host, error: type[BaseException]) -> None:
+    def judge(letter: Message) -> SweepAction:
+        if letter.id == buried[0]:
+            if error is not KeyboardInterrupt:
+                raise error
+            signal.raise_signal(signal.SIGINT)
+        return SweepAction.KEEP
+
+    host.set_policy('{"delivery-limit": 1}')
+    buried = host.bury(PAGE_SIZE + 1)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background process ignores the signal
+    try:
+        for _ in range(2):
+            with pytest.raises(error):
+                host.broker.sweep_dead("mails", judge)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert ids(letters(host.broker, "mails")) == buried
+
+
+def test_dead_letters_outlast_a_move_that_fails(host: Host) -> None:
+    def receive(*_: object) -> None:
+        raise BrokerError("the other broker is down")
+
+    host.set_policy('{"delivery-limit": 1}')
+    buried = host.bury()
+    for _ in range(2):
+        with pytest.raises(BrokerError, match="the other broker is down"):
+            host.broker.move_out("mails", receive)
+    assert ids(letters(host.broker, "mails")) == buried
+
+
+def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> None:
+    buried = host.bury(2 * PAGE_SIZE + 100)
+    host.set_policy('{"delivery-limit": 1, "max-length": 100, "overflow": "reject-publish"}')
+    for _ in range(3):
+        assert sorted(ids(letters(host.broker, "mails"))) == sorted(buried)

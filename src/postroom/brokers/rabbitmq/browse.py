@@ -209,10 +209,8 @@ async def until_requeued(connection: Connection, queue: str, consumers: int) -> 
         await asyncio.sleep(REQUEUE_INTERVAL)
 
 
-async def settle(
-    browser: Browser, page: list[Seen], actions: Sequence[SweepAction], copy: Copy | None, keep: Copy | None = None
-) -> None:
-    """Applies the actions to the events. ``keep`` is called for each event that is kept. Raises BrokerError."""
+async def settle(browser: Browser, page: list[Seen], actions: Sequence[SweepAction], copy: Copy | None) -> None:
+    """Applies the actions to the events. The browser still holds those that are kept. Raises BrokerError."""
     if not browser.channel.open:
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
 
@@ -228,8 +226,6 @@ async def settle(
             copies.append(replace(event, copy))
         elif action is SweepAction.REQUEUE:
             browser.channel.reject(event.tag)
-        elif keep is not None:
-            copies.append(keep(event))
     await confirmed(copies)
 
 

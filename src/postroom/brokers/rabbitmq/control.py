@@ -155,4 +155,4 @@ async def move_out(connection: Connection, reader: CarefulReader, queue: str, re
     for level in range(delays.RUNGS):  # lowest first, or events could move into the queue unseen
         await visit(connection, delays.rung(level), partial(take, partial(due_in, queue, level), False))
     await visit_unroutable(connection, reader, partial(take, partial(due_in, queue, -1), False))
-    await visit(connection, topology.dead(queue), partial(take, lambda _: 0, True))
+    await reader.visit(connection, topology.dead(queue), topology.EXCHANGE, partial(take, lambda _: 0, True))

@@ -17,7 +17,7 @@ from postroom.wire import headers as h
 
 from . import messages, readers
 from .amqp.connection import Connection, NotPermitted
-from .browse import PAGE_SIZE, PREFETCH, Browser, Copy, Judge, Seen, seen, settle, until_requeued, visit
+from .browse import PAGE_SIZE, PREFETCH, Browser, Copy, Judge, Seen, confirmed, seen, settle, until_requeued, visit
 from .confirms import ConfirmChannel, TooLarge
 from .connecting import log
 
@@ -38,7 +38,9 @@ class CarefulReader:
         self._connect = connect
         self._has_limit = has_limit
 
-    async def visit(self, connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
+    async def visit(
+        self, connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None = None
+    ) -> None:
         """Does what ``browse.visit`` does. ``exchange`` routes the copies of kept events to the queue.
 
         If it cannot publish, it raises BrokerError when a delivery limit is known. When that is unknown, it returns
@@ -105,33 +107,54 @@ async def _keep(page: list[Seen]) -> list[SweepAction]:
     return [SweepAction.KEEP] * len(page)
 
 
-async def rotate(connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
-    """Makes one pass. If ``judge`` raises, the remaining events are kept first. Raises BrokerError."""
+async def rotate(connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
+    """Makes one pass. If ``judge`` or ``copy`` raises, or the caller is cancelled, the remaining events are kept
+    first. Raises BrokerError."""
     until = time.monotonic() + readers.TIMEOUT
     rotation = _Rotation(await ConfirmChannel.on(connection), queue, exchange, judge, copy)
     while left := await readers.wait_for_turn(connection, queue, until):
-        browser = await Browser.on(connection, queue, min(left, PREFETCH))
-        if await browser.is_alone(queue):
-            await rotation.run(browser, left)
+        if await rotation.attempt(left):
             return
-        await rotation.retreat(browser)
         await readers.pause()
 
 
 class _Rotation:
     """One pass through a queue."""
 
-    def __init__(self, confirms: ConfirmChannel, queue: str, exchange: str, judge: Judge, copy: Copy) -> None:
+    def __init__(self, confirms: ConfirmChannel, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
         self._connection = confirms.channel.connection
         self._confirms = confirms
         self._queue = queue
         self._exchange = exchange
         self._judge = judge
         self._copy = copy
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
         self._redelivered: set[int] = set()
+        self._refused: list[tuple[Browser, Seen]] = []  # kept events for whose copies the queue has no room yet
 
-    async def run(self, first: Browser, left: int) -> None:
+    async def attempt(self, left: int) -> bool:
+        """Makes the pass through ``left`` events, or returns False if another reader has subscribed too. A first
+        cancellation, as by Ctrl-C, takes effect only when no event is held any more."""
+        task = asyncio.ensure_future(self._attempt(left))
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as cancellation:
+            self._error = cancellation
+            with suppress(BrokerError):
+                await task
+        if self._error is not None:
+            if not task.cancelled():
+                task.exception()  # the first error explains any later one
+            raise self._error
+        return task.result()
+
+    async def _attempt(self, left: int) -> bool:
+        browser = await Browser.on(self._connection, self._queue, min(left, PREFETCH))
+        is_alone = await browser.is_alone(self._queue)
+        await (self._run(browser, left) if is_alone else self._retreat(browser))
+        return is_alone
+
+    async def _run(self, first: Browser, left: int) -> None:
         """Each consumer is cancelled before its events are acknowledged, so that none of them receives a copy."""
         browsers = [first]
         for browser in browsers:
@@ -145,17 +168,44 @@ class _Rotation:
             for start in range(0, len(events), PAGE_SIZE):
                 page = events[start : start + PAGE_SIZE]
                 await self._settle(browser, page, await self._actions(page))
+        holders = await self._keep_refused()
+        for holder in holders:
+            await holder.channel.close()
         await until_requeued(self._connection, self._queue, 0)  # which shows that the acknowledgements have arrived
         for browser in browsers:
             await browser.channel.close()
-        if self._error is not None:
-            raise self._error
 
-    async def retreat(self, browser: Browser) -> None:
+    async def _keep_refused(self) -> list[Browser]:
+        """Makes room for the copies that a full queue has refused, and returns the consumers that do so.
+
+        A length limit counts only ready events, so these consumers hold the copies that were accepted. Their return
+        counts as a delivery, but always as the first, because the next pass replaces them again."""
+        holders = []
+        while self._refused:
+            ready, _ = await self._connection.counts(self._queue) or (0, 0)
+            if wanted := min(ready, PREFETCH):
+                holders.append(await Browser.on(self._connection, self._queue, wanted))
+                await holders[-1].take(wanted)
+                await holders[-1].stop()
+            await self._confirms.close()  # RabbitMQ tells only a new channel at once that there is room
+            self._confirms = await ConfirmChannel.on(self._connection)
+            waiting, self._refused = self._refused, []
+            for start in range(0, len(waiting), PAGE_SIZE):
+                await self._keep(waiting[start : start + PAGE_SIZE])
+            if not ready and len(self._refused) == len(waiting):
+                raise BrokerError(
+                    f"the RabbitMQ queue {self._queue!r} refuses the copies of {len(waiting):,} events, so this read"
+                    " counts as a delivery of them, and a policy's delivery-limit would delete them: raise the"
+                    " queue's length limit before you read it again"
+                )
+        return holders
+
+    async def _retreat(self, browser: Browser) -> None:
         """Leaves the queue to a reader that has subscribed at the same moment."""
         await browser.stop()
         events = seen(await browser.page(timeout=0))
         await self._settle(browser, events, [SweepAction.KEEP] * len(events))
+        self._refused.clear()  # they return: making room would take events that the other reader has not seen
         await browser.channel.close()
 
     async def _actions(self, page: list[Seen]) -> list[SweepAction]:
@@ -164,8 +214,10 @@ class _Rotation:
         if self._error is None:
             try:
                 decided = await self._judge([event for event in page if event.tag not in duplicates])
-            except Exception as error:  # noqa: BLE001 - ``run`` raises it
-                self._error = error
+            except asyncio.CancelledError:
+                raise
+            except BaseException as error:  # noqa: BLE001 - ``attempt`` raises it
+                self._error = self._error or error
         rest = iter(decided)
         return [SweepAction.DROP if event.tag in duplicates else next(rest, SweepAction.KEEP) for event in page]
 
@@ -183,12 +235,39 @@ class _Rotation:
         return is_copy
 
     async def _settle(self, browser: Browser, page: list[Seen], actions: Sequence[SweepAction]) -> None:
-        async def keep(event: Seen) -> None:
-            with suppress(Refused, TooLarge):  # the event then returns to the queue
+        """Applies the actions. An event that cannot be requeued is kept, and so are all later pages."""
+        gone = {event.tag for event, action in zip(page, actions, strict=True) if action is SweepAction.DROP}
+
+        async def requeue(event: Seen) -> None:
+            assert self._copy is not None, "a judge that requeues needs a way to copy"
+            await self._copy(event)
+            gone.add(event.tag)
+
+        try:
+            await settle(browser, page, actions, requeue)
+        except Exception as error:
+            if not browser.channel.open:
+                raise
+            self._error = self._error or error
+        await self._keep([(browser, event) for event in page if event.tag not in gone])
+
+    async def _keep(self, held: list[tuple[Browser, Seen]]) -> None:
+        """Replaces the events by copies. After a refusal, all later events wait too, which preserves their order."""
+
+        async def keep(browser: Browser, event: Seen) -> None:
+            try:
                 await self._publish_again(event)
+            except Refused:
+                self._refused.append((browser, event))
+            except TooLarge as error:
+                log.warning("each read of %r counts as a delivery of %s: %s", self._queue, event.message.id, error)
+            else:
                 browser.ack(event.tag)
 
-        await settle(browser, page, actions, self._copy, keep)
+        if self._refused:
+            self._refused += held
+        else:
+            await confirmed([keep(*each) for each in held])
 
     async def _publish_again(self, event: Seen) -> None:
         message, key = event.message, event.key if self._exchange == self._queue else self._queue
