@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
+import pika
 import pytest
 
 from postroom.brokers.base import Broker, EventState, SweepAction
@@ -251,3 +252,30 @@ def test_dead_letters_outlast_a_queue_that_refuses_their_copies(host: Host) -> N
     host.set_policy('{"delivery-limit": 1, "max-length": 100, "overflow": "reject-publish"}')
     for _ in range(3):
         assert sorted(ids(letters(host.broker, "mails"))) == sorted(buried)
+
+
+def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> None:
+    host.set_policy('{"delivery-limit": 1}')
+    expected = host.bury()
+    with closing(host.read_only()) as monitor:
+        for _ in range(2):
+            host.broker.publish("mails", sent := messages(1), 0, PATIENCE)
+            expected += ids(sent)
+            for _ in range(2):
+                eventually(lambda: host.broker.figures("mails").ready == 1)
+                assert ids(monitor.peek("mails", 10)) == ids(sent)
+            eventually(lambda: host.broker.figures("mails").dead == len(expected))
+    assert ids(letters(host.broker, "mails")) == expected
+
+
+def test_an_adopted_queue_is_peeked_during_an_alarm(host: Host) -> None:
+    with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
+        connection.channel().queue_declare("mails", durable=True, arguments={"x-queue-type": "quorum"})
+    host.broker.publish("mails", sent := messages(1), 0, PATIENCE)
+    host.node.set_memory("{absolute, 1000000}")
+    try:
+        eventually(lambda: host.broker.risk_of_sweeping("mails"))
+        for _ in range(2):
+            assert ids(host.broker.peek("mails", 10)) == ids(sent)
+    finally:
+        host.node.set_memory("0.6")

@@ -155,7 +155,7 @@ class RabbitMQBroker(Broker):
 
     def peek(self, queue: str, limit: int) -> list[Message]:
         """Consumers cannot get the events during the call, and RabbitMQ counts a redelivery for each."""
-        return self._request(ready_events.peek, queue, limit)
+        return self._request(ready_events.peek, self._reader, queue, limit)
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         return self._request(delayed_events.delayed, self._reader, queue)[:limit]
@@ -191,7 +191,7 @@ class RabbitMQBroker(Broker):
     def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
         """Reaches the events that ``browse`` shows. Unlike ``cancel``, it knows that they have not run meanwhile."""
         delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if self.delayed() else 0
-        return delayed + self._request(ready_events.delete_ready, queue, which)
+        return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
 
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:
         return self._request(delayed_events.make_due, self._reader, queue, which)

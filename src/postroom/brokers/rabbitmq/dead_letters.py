@@ -77,10 +77,12 @@ def with_reason(letter: Seen) -> Message:
     return letter.message
 
 
-async def put_back(connection: Connection, name: str, events: list[Seen]) -> list[Seen]:
+async def put_back(connection: Connection, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
     """Moves those of these events back to the RabbitMQ queue ``name`` that its delivery limit has made dead letters.
-    They are unchanged. Returns the others."""
+    They are unchanged. Returns the others, which are all of them if no copies can be published."""
     queue = topology.queue_of(name)
+    if await reader.obstacle(topology.dead(queue), topology.EXCHANGE):
+        return events
     await _lock(connection, queue)
     confirms = await ConfirmChannel.on(connection)
     others, chosen = {event.tag: event for event in events}, {}

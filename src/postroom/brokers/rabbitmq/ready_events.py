@@ -16,20 +16,23 @@ from .amqp.connection import Connection
 from .browse import REQUEUE_TIMEOUT, Browser, Seen, confirmed, seen, until_requeued
 from .confirms import ConfirmChannel
 from .declaring import DeclarationConflict
+from .rotation import CarefulReader
 
 DEAD_LETTER_DELAY: Final = 0.25
 """Seconds within which RabbitMQ normally dead-letters an event."""
 DEAD_LETTER_INTERVAL: Final = 0.02
 
 
-async def peek(connection: Connection, queue: str, limit: int) -> list[Message]:
+async def peek(connection: Connection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:
     """Implements ``Broker.peek``. Raises MissingQueue."""
     await topology.counts(connection, queue)
-    urgent = await _first(connection, topology.urgent(queue), limit)
-    return urgent + await _first(connection, queue, limit - len(urgent))
+    urgent = await _first(connection, reader, topology.urgent(queue), limit)
+    return urgent + await _first(connection, reader, queue, limit - len(urgent))
 
 
-async def delete_ready(connection: Connection, queue: str, which: Callable[[Message], bool]) -> int:
+async def delete_ready(
+    connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
+) -> int:
     """Deletes the events that ``which`` selects among those that ``peek`` can show, and returns their number. No
     consumer can get one of them in between."""
     deleted = 0
@@ -40,12 +43,16 @@ async def delete_ready(connection: Connection, queue: str, which: Callable[[Mess
         return is_chosen
 
     for name in (topology.urgent(queue), queue):
-        await _first(connection, name, MAX_PEEKED, choose)
+        await _first(connection, reader, name, MAX_PEEKED, choose)
     return deleted
 
 
 async def _first(
-    connection: Connection, name: str, limit: int, delete: Callable[[Message], bool] = lambda _: False
+    connection: Connection,
+    reader: CarefulReader,
+    name: str,
+    limit: int,
+    delete: Callable[[Message], bool] = lambda _: False,
 ) -> list[Message]:
     """Returns the first ``limit`` events of a RabbitMQ queue. They stay there, unless ``delete`` selects them."""
     ready, consumers = await connection.counts(name) or (0, 0)
@@ -60,17 +67,18 @@ async def _first(
         browser.ack(tag)
     await browser.stop()  # or the copies would come here
     more = seen(await browser.page(timeout=0))  # the acknowledgements have made room for these
-    returned = await _replace_some(browser, name, [event for event in events + more if event.tag not in deleted])
+    kept = [event for event in events + more if event.tag not in deleted]
+    returned = await _replace_some(browser, reader, name, kept)
     await browser.channel.close()
     await until_requeued(connection, name, consumers)
     is_short = await _count(connection, name) < ready - len(deleted)
     if returned and (is_short or any(event.redelivered for event in returned)):
         patience = REQUEUE_TIMEOUT if is_short and not consumers else DEAD_LETTER_DELAY
-        await _undo_burials(connection, name, returned, letters, patience)
+        await _undo_burials(connection, reader, name, returned, letters, patience)
     return [event.message for event in events]
 
 
-async def _replace_some(browser: Browser, name: str, events: list[Seen]) -> list[Seen]:
+async def _replace_some(browser: Browser, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
     """Replaces the events by copies that one more redelivery could harm, and returns the others. A redelivery counts
     against a suspect, and a quorum queue of another program deletes an event at its delivery limit."""
     connection = browser.channel.connection
@@ -88,12 +96,13 @@ async def _replace_some(browser: Browser, name: str, events: list[Seen]) -> list
     if chosen := [event for event in events if is_foreign or h.marked(event.message.headers)]:
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):  # they are then returned
-            await confirmed([replace(event) for event in chosen])
+            if not await reader.obstacle(name, topology.EXCHANGE):
+                await confirmed([replace(event) for event in chosen])
     return list(others.values())
 
 
 async def _undo_burials(
-    connection: Connection, name: str, returned: list[Seen], letters: int, patience: float
+    connection: Connection, reader: CarefulReader, name: str, returned: list[Seen], letters: int, patience: float
 ) -> None:
     """Puts back the events that RabbitMQ has dead-lettered because their return exceeded a policy's delivery limit.
     The queue had so many dead ``letters`` before. Copying all events instead would reorder queues without a limit."""
@@ -102,7 +111,7 @@ async def _undo_burials(
     while waiting and time.monotonic() < until:
         await asyncio.sleep(DEAD_LETTER_INTERVAL)
         if await _count(connection, dead) > letters:
-            before, waiting = len(waiting), await dead_letters.put_back(connection, name, waiting)
+            before, waiting = len(waiting), await dead_letters.put_back(connection, reader, name, waiting)
             letters = await _count(connection, dead)
             if len(waiting) < before:  # more may follow, and those that came during the sweep are in ``letters``
                 letters, until = 0, time.monotonic() + DEAD_LETTER_DELAY

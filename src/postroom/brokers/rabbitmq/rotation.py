@@ -48,7 +48,7 @@ class CarefulReader:
         if not any(await connection.counts(queue) or ()):
             return
         has_limit = await asyncio.to_thread(self._has_limit, queue)
-        obstacle = None if has_limit is False else await self._obstacle(queue, exchange)
+        obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
         if has_limit is not False and obstacle is None:
             await rotate(connection, queue, exchange, judge, copy)
             return
@@ -66,16 +66,16 @@ class CarefulReader:
         finally:
             if returns and obstacle:
                 log.warning("%s (deliveries so far: %d)", _risk(queue, obstacle, has_limit), returns + 1)
-        if returns > MAX_RETURNS and not await self._obstacle(queue, exchange):
+        if returns > MAX_RETURNS and not await self.obstacle(queue, exchange):
             await rotate(connection, queue, exchange, _keep, copy)
 
     async def risk(self, queue: str, exchange: str) -> str | None:
         """Returns why reading the queue could delete its events, or None if it is harmless."""
         has_limit = await asyncio.to_thread(self._has_limit, queue)
-        obstacle = None if has_limit is False else await self._obstacle(queue, exchange)
+        obstacle = None if has_limit is False else await self.obstacle(queue, exchange)
         return obstacle and _risk(queue, obstacle, has_limit)
 
-    async def _obstacle(self, queue: str, exchange: str) -> str | None:
+    async def obstacle(self, queue: str, exchange: str) -> str | None:
         """Returns why no copies can be published, if so. It publishes in a transaction that is rolled back, and on a
         connection of its own, because an alarm blocks that."""
         async with await self._connect("control") as connection:
