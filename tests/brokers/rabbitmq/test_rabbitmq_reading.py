@@ -279,3 +279,11 @@ def test_an_adopted_queue_is_peeked_during_an_alarm(host: Host) -> None:
             assert ids(host.broker.peek("mails", 10)) == ids(sent)
     finally:
         host.node.set_memory("0.6")
+
+
+def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
+    buried = host.bury()
+    host.node.evaluate(f'ok = rabbit_vhost_limit:set(<<"{host.name}">>, [{{<<"max-queues">>, 1}}], <<"tests">>)')
+    actions = dict(zip(buried, [SweepAction.REQUEUE, SweepAction.DROP, SweepAction.KEEP], strict=True))
+    assert host.broker.sweep_dead("mails", lambda letter: actions[letter.id]) == dict.fromkeys(SweepAction, 1)
+    assert host.broker.purge_dead("mails") == 1

@@ -17,6 +17,7 @@ from postroom.wire.message import Message
 from . import due_times, messages, readers, topology
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
 from .amqp.frames import Delivered
+from .declaring import is_queue_limit
 
 PREFETCH: Final = 2_000
 PAGE_SIZE: Final = 500  # events that are judged at once
@@ -242,8 +243,11 @@ async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
 
 
 async def lock(connection: Connection, queue: str, timeout: float | None = None) -> bool:
-    """Locks the queue against other browsing programs until this connection ends, by declaring an exclusive queue.
-    Returns False if this account may not declare it. Raises QueueLocked if the lock is not free in time."""
+    """Takes an advisory lock on the queue until this connection ends. The lock is an exclusive queue, and it holds
+    up only the programs that ask for it too.
+
+    Returns False if this account may not declare that queue, or if the virtual host has no room for it. Readers then
+    still take turns: see ``readers``. Raises QueueLocked if the lock is not free in time."""
     until = time.monotonic() + (readers.TIMEOUT if timeout is None else timeout)
     waited = False
     while True:
@@ -256,6 +260,8 @@ async def lock(connection: Connection, queue: str, timeout: float | None = None)
         except NotPermitted:
             return False
         except ChannelClosed as error:
+            if is_queue_limit(error):
+                return False
             if error.code != RESOURCE_LOCKED:
                 raise
             if time.monotonic() > until:

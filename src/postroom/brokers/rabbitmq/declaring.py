@@ -130,6 +130,11 @@ async def flush(channel: Channel) -> None:
         await channel.call("queue_delete", queue=name)
 
 
+def is_queue_limit(error: ChannelClosed) -> bool:
+    """Returns whether RabbitMQ has refused a queue because the virtual host has reached its limit max-queues."""
+    return _QUEUE_LIMIT.search(str(error)) is not None
+
+
 async def probably_exists(declaration: Declaration, connection: Connection) -> bool:
     """Returns whether the exchange or queue exists, or True if this account may not ask. Raises BrokerError."""
     try:

@@ -23,7 +23,7 @@ from postroom.errors import BrokerError, Unsupported
 
 from . import readers
 from .amqp.connection import ChannelClosed, Connection, NotPermitted
-from .declaring import PRECONDITION_FAILED, QUORUM, Declaration, declare_all, exchange, probably_exists, queue
+from .declaring import QUORUM, Declaration, declare_all, exchange, is_queue_limit, probably_exists, queue
 
 RUNGS: Final = 25
 MAX_DELAY: Final = 2**RUNGS - 1  # seconds: 388 days
@@ -135,7 +135,7 @@ async def room(connection: Connection, wanted: int) -> int:
                 for _ in range(wanted):
                     names.append((await channel.call("queue_declare", queue="", exclusive=True)).queue)
     except ChannelClosed as error:
-        if error.code != PRECONDITION_FAILED or "queue limit" not in str(error):
+        if not is_queue_limit(error):
             raise
         return len(names)
     finally:
