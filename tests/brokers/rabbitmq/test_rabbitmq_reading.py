@@ -1,6 +1,7 @@
 """Reading deletes no event and runs none early, whatever policy is set, and a reader never hides events silently."""
 
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -12,11 +13,12 @@ from postroom.brokers.base import Broker, EventState, SweepAction
 from postroom.brokers.rabbitmq import delays, readers
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.brokers.rabbitmq.browse import PAGE_SIZE, PREFETCH, Browser
+from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, Browser
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.listing import listing
 from postroom.operate.problems.finder import ProblemFinder
-from postroom.wire.message import Message
+from postroom.wire.message import Message, new_id
+from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -287,3 +289,25 @@ def test_dead_letters_are_managed_at_the_limit_of_queues(host: Host) -> None:
     actions = dict(zip(buried, [SweepAction.REQUEUE, SweepAction.DROP, SweepAction.KEEP], strict=True))
     assert host.broker.sweep_dead("mails", lambda letter: actions[letter.id]) == dict.fromkeys(SweepAction, 1)
     assert host.broker.purge_dead("mails") == 1
+
+
+@pytest.mark.parametrize("how", ["peek", "move"])
+def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
+    host: Host, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    async def subscribe_and_stall(connection: Connection, queue: str, prefetch: int) -> Browser:
+        browser = await subscribe(connection, queue, prefetch)
+        proxy.down.held = True
+        threading.Timer(IDLE_TIMEOUT + 0.3, setattr, (proxy.down, "held", False)).start()
+        return browser
+
+    subscribe, found = Browser.on, []
+    large = Message(new_id(), b'"%s"' % (b"x" * 4_000_000), {}, time.time())  # so it is still on its way at the stall
+    host.broker.publish("mails", [large], 0, PATIENCE)
+    monkeypatch.setattr(Browser, "on", subscribe_and_stall)
+    with closing(Proxy(host.node.port)) as proxy, closing(RabbitMQBroker(proxy.through(host.url), None)) as far:
+        if how == "peek":
+            found += far.peek("mails", 10)
+        else:
+            far.move_out("mails", lambda events, *_: found.extend(events))
+    assert ids(found) == [large.id]

@@ -21,7 +21,7 @@ from .declaring import is_queue_limit
 
 PREFETCH: Final = 2_000
 PAGE_SIZE: Final = 500  # events that are judged at once
-IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which there are probably no more
+IDLE_TIMEOUT: Final = 1.0  # seconds without an event after which a reader asks whether there are more
 STALL_TIMEOUT: Final = 15.0  # seconds without an event, although there are more, after which a visit fails
 LOCK_RETRY_INTERVAL: Final = 0.2
 REQUEUE_TIMEOUT: Final = 2.0  # seconds to wait until RabbitMQ has requeued the events that were browsed
@@ -74,6 +74,7 @@ class Browser:
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
+        self._prefetch = 0
         self._arrived: list[Delivered] = []
         self._news = asyncio.Event()
         self._end: ChannelClosed | None = None
@@ -86,6 +87,7 @@ class Browser:
         """Subscribes to the queue. ``start`` is a position in a stream. Raises BrokerError."""
         channel = await connection.channel()
         browser = cls(channel)
+        browser._prefetch = prefetch
         await channel.call("basic_qos", prefetch_count=prefetch)
         arguments = {} if start is None else {OFFSET: start}
         await channel.call("basic_consume", queue=queue, consumer_tag="browse", no_ack=no_ack, arguments=arguments)
@@ -111,12 +113,29 @@ class Browser:
         taken, self._arrived = self._arrived[:limit], self._arrived[limit:] if limit else []
         return taken
 
-    async def take(self, number: int) -> list[Delivered]:
-        """Returns so many deliveries, or fewer if RabbitMQ stops delivering. Raises ChannelClosed."""
+    async def take(self, queue: str, number: int) -> list[Delivered]:
+        """Returns so many deliveries, or fewer if the queue has no more. Raises BrokerError."""
         taken: list[Delivered] = []
-        while len(taken) < number and (page := await self.page(number - len(taken))):
+        silence = 0.0
+        while len(taken) < number:
+            page = await self.page(number - len(taken))
             taken += page
+            silence = 0.0 if page else silence + IDLE_TIMEOUT
+            if not page and not (await self.outstanding(queue, silence))[0]:
+                break
         return taken
+
+    async def outstanding(self, queue: str, silence: float) -> tuple[int, int]:
+        """Returns the number of events that are ready or were on their way to this consumer, and the number of
+        consumers. Raises BrokerError if there are ready events, and the ``silence`` exceeds ``STALL_TIMEOUT``."""
+        ready, consumers = await self.channel.connection.counts(queue) or (0, 0)
+        # This changes nothing, but its reply follows the deliveries that the count no longer includes.
+        await self.channel.call("basic_qos", prefetch_count=self._prefetch)
+        if ready and not self._arrived and silence > STALL_TIMEOUT:
+            raise BrokerError(
+                f"the RabbitMQ queue {queue!r} has more events and has not handed one out for {silence:.0f} seconds"
+            )
+        return ready + len(self._arrived), consumers
 
     async def is_alone(self, queue: str) -> bool:
         """Returns whether this is the queue's only consumer."""
@@ -173,13 +192,11 @@ async def visit(
                 silence = 0.0
                 continue
             silence += IDLE_TIMEOUT
-            ready, subscribed = await connection.counts(queue) or (0, 0)
+            ready, subscribed = await browsers[-1].outstanding(queue, silence)
             if not ready and subscribed <= consumers + len(browsers):
                 break  # some have expired, or were taken or purged
             if not ready and silence > readers.TIMEOUT:
                 raise readers.QueueLocked(queue)
-            if silence > STALL_TIMEOUT:
-                raise BrokerError(f"RabbitMQ has more events and has not handed one out for {silence:.0f} seconds")
     except BaseException:
         with suppress(BrokerError):  # closing at once could lose the acknowledgements of earlier pages
             await browsers[-1].stop()

@@ -61,7 +61,7 @@ async def _first(
         return []
     letters = await _count(connection, topology.dead(topology.queue_of(name)))
     browser = await Browser.on(connection, name, wanted)
-    events = seen(await browser.take(wanted))
+    events = seen(await browser.take(name, wanted))
     deleted = {event.tag for event in events if delete(event.message)}
     for tag in sorted(deleted):
         browser.ack(tag)

@@ -159,8 +159,9 @@ class _Rotation:
         browsers = [first]
         for browser in browsers:
             wanted = min(left, PREFETCH)
-            events = seen(await browser.take(wanted))
+            events = seen(await browser.take(self._queue, wanted))
             await browser.stop()
+            events += seen(await browser.page(timeout=0))  # any that came just before the cancellation
             left -= len(events)
             if left and len(events) == wanted:  # at once, so that the queue never seems free to another reader
                 browsers.append(await Browser.on(self._connection, self._queue, min(left, PREFETCH)))
@@ -185,7 +186,7 @@ class _Rotation:
             ready, _ = await self._connection.counts(self._queue) or (0, 0)
             if wanted := min(ready, PREFETCH):
                 holders.append(await Browser.on(self._connection, self._queue, wanted))
-                await holders[-1].take(wanted)
+                await holders[-1].take(self._queue, wanted)
                 await holders[-1].stop()
             await self._confirms.close()  # RabbitMQ tells only a new channel at once that there is room
             self._confirms = await ConfirmChannel.on(self._connection)
