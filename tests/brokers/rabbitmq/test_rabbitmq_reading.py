@@ -262,7 +262,7 @@ def test_a_peek_that_cannot_publish_leaves_dead_letters_alone(host: Host) -> Non
     with closing(host.read_only()) as monitor:
         for _ in range(2):
             host.broker.publish("mails", sent := messages(1), 0, PATIENCE)
-            expected += ids(sent)
+            expected.extend(ids(sent))
             for _ in range(2):
                 eventually(lambda: host.broker.figures("mails").ready == 1)
                 assert ids(monitor.peek("mails", 10)) == ids(sent)

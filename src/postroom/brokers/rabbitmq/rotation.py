@@ -142,11 +142,11 @@ class _Rotation:
             self._error = cancellation
             with suppress(BrokerError):
                 await task
+            raise
+        is_done = task.result()
         if self._error is not None:
-            if not task.cancelled():
-                task.exception()  # the first error explains any later one
             raise self._error
-        return task.result()
+        return is_done
 
     async def _attempt(self, left: int) -> bool:
         browser = await Browser.on(self._connection, self._queue, min(left, PREFETCH))
