@@ -339,6 +339,22 @@ def test_a_low_delivery_limit_is_a_problem_for_an_adopted_queue(host: Host) -> N
     assert "queue mails: a policy sets delivery-limit = 10: RabbitMQ deletes an event" in host.problems()
 
 
+def test_a_negative_delivery_limit_is_no_limit(host: Host) -> None:
+    if host.node.manage("overview")["rabbitmq_version"].startswith("3."):
+        pytest.skip("only RabbitMQ 4 accepts a negative delivery-limit")
+    with pika.BlockingConnection(pika.URLParameters(host.url)) as connection:
+        connection.channel().queue_declare("adopted", durable=True, arguments={"x-queue-type": "quorum"})
+    host.publish(queue="adopted")
+    host.bury(1)
+    host.restrict({"delivery-limit": -1})
+    assert "a policy sets" not in host.warnings()
+    host.node.add_user(host.name, "secret")
+    host.node.set_permissions(host.name, host.name, "^$", "^$", ".*")
+    url, api = host.url.replace("guest:guest", f"{host.name}:secret"), host.node.management_url
+    with closing(connect(url, None, api.replace("//", "//guest:guest@"))) as read_only:
+        assert read_only.risk_of_sweeping("mails") is None
+
+
 def test_a_consumer_logs_that_dead_letters_are_deleted(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     host.bury(1)
     host.restrict({"max-length": 3})

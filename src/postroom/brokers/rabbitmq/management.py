@@ -79,12 +79,12 @@ class Management:
         return samples
 
     def has_delivery_limit(self, name: str) -> bool | None:
-        """Returns whether a policy limits the deliveries of this RabbitMQ queue. Returns None if the API does not
-        know the queue's policy yet. Raises BrokerError."""
+        """Returns whether a policy limits the deliveries of this RabbitMQ queue. A negative limit means none.
+        Returns None if the API does not know the queue's policy yet. Raises BrokerError."""
         queue = quote(self.names.full(name), safe="")
         row = self._get(f"/api/queues/{self._vhost}/{queue}?columns=effective_policy_definition")
         policy = row.get("effective_policy_definition") if isinstance(row, dict) else None
-        return None if policy is None else "delivery-limit" in policy
+        return None if policy is None else policy.get("delivery-limit", -1) >= 0
 
     def paused(self) -> set[str]:
         """Returns the names of the paused queues. Raises BrokerError."""

@@ -38,7 +38,9 @@ Row = Mapping[str, Any]
 
 
 class Rule(Struct, frozen=True):
-    """What one key of a policy does to one kind of queue. Both functions get the key's value and the queue."""
+    """What one key of a policy does to one kind of queue. Both functions get the key's value and the queue.
+
+    ``applies``: the doctor warns. ``is_problem``: ``check`` reports it too."""
 
     effect: str
     is_problem: Callable[[Any, Row], bool] = lambda value, row: True
@@ -47,6 +49,11 @@ class Rule(Struct, frozen=True):
 
 def _never(value: Any, row: Row) -> bool:
     return False
+
+
+def _is_limited(value: Any, row: Row) -> bool:
+    """A negative delivery limit means that there is none."""
+    return bool(value >= 0)
 
 
 def _is_nearly_full(column: str) -> Callable[[Any, Row], bool]:
@@ -92,20 +99,24 @@ RULES: Final[dict[str, dict[str, Rule]]] = {
         **_CONSUMED,
         **_lengths("a full queue refuses publishes, and its due events hold up the delays and retries of all queues"),
         "message-ttl": Rule("events that have waited for longer become dead letters"),
-        "delivery-limit": Rule("an event that is returned more often, as at restarts, becomes a dead letter", _never),
+        "delivery-limit": Rule(
+            "an event that is returned more often, as at restarts, becomes a dead letter", _never, _is_limited
+        ),
     },
     "adopted queues": {
         **_WITHOUT_DEAD_LETTERS,
         **_CONSUMED,
         "delivery-limit": Rule(
             "RabbitMQ deletes an event that is returned more often, as at restarts",
-            lambda value, row: 0 <= value <= adopted.MAX_RETURNS,
-            lambda value, row: row.get("type") == "quorum",
+            lambda value, row: value <= adopted.MAX_RETURNS,
+            lambda value, row: _is_limited(value, row) and row.get("type") == "quorum",
         ),
     },
     "dead letters": {
         **_WITHOUT_DEAD_LETTERS,
-        "delivery-limit": Rule("RabbitMQ deletes events that other programs read and return more often", _never),
+        "delivery-limit": Rule(
+            "RabbitMQ deletes events that other programs read and return more often", _never, _is_limited
+        ),
     },
     "delay queues": {
         **_EXPIRES,

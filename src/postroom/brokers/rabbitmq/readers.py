@@ -19,6 +19,7 @@ TIMEOUT: Final = 10.0
 COUNT_TIMEOUT: Final = 1.0
 """Seconds for which a count waits for another reader."""
 MAX_INTERVAL: Final = 0.04
+"""The longest pause, in seconds, before a waiting reader checks again whether the queue is free."""
 
 
 class QueueLocked(BrokerError):
