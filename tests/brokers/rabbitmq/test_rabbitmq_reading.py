@@ -142,7 +142,7 @@ def test_dead_letters_are_read_during_an_alarm(host: Host, caplog: pytest.LogCap
     assert "RabbitMQ has an alarm" in caplog.text
 
 
-@pytest.mark.usefixtures("own_queues")
+@pytest.mark.usefixtures("own_registry")
 def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
     host.set_policy(LIMIT)
     buried = host.bury()
