@@ -344,6 +344,25 @@ class TestCeleryTasks:
             story.run("a", at, outcome="killed").fault(Harm.KILL, at + 0.5)
         assert story.dead("a", crashes=3).broken() == []
 
+    @pytest.mark.parametrize(("first", "broken"), [(1.6, []), (15, ["buried"])])
+    def test_each_consumer_that_is_lost_before_a_lost_task_is_buried_counts_as_a_crash(self, first, broken):
+        story = self.story().publish("a", queue=TASKS).run("a", 1).fault(Harm.KILL, first, nodes=[ONE])
+        assert story.fault(Harm.KILL, 20, nodes=[TWO]).dead("a", crashes=2).broken() == broken
+
+    @pytest.mark.parametrize(("node", "broken"), [(ONE, []), (TWO, ["buried"])])
+    def test_celery_rejects_a_task_that_cannot_publish_its_retry(self, node, broken):
+        story = self.story().publish("a", queue=TASKS).run("a", 1, outcome="failed")
+        story.fault(Harm.DISCONNECT, 1, 3, [node]).dead("a", "the task has rejected its message")
+        assert story.broken() == broken
+
+    @pytest.mark.parametrize(("options", "broken"), [(REJECTING, False), ({}, True)])
+    def test_a_task_with_acks_late_is_copied_by_a_kill_after_it_has_published_its_retry(self, options, broken):
+        story = self.story(max_attempts=2, **options).publish("a", queue=TASKS).dead("a")
+        for at, attempt in [(1, 1), (10, 1), (20, 2), (30, 2)]:
+            story.run("a", at, outcome="failed", attempt=attempt)
+        story.fault(Harm.KILL_EXECUTOR, 1.6, nodes=[ONE], pid=EXECUTOR)
+        assert ("bounds" in story.broken()) == broken
+
     def test_a_stop_does_not_interrupt_a_task(self):
         assert self.interrupted(Harm.STOP, REJECTING).run("a", 10).broken() == ["duplicate"]
 
@@ -908,6 +927,11 @@ class TestTheEndOfAFlow:
         assert "flow_buried" in story.broken()
         assert story.dead("f").broken() == []
 
+    @pytest.mark.parametrize(("second", "broken"), [("step-1", []), ("step-2", ["flow_buried"])])
+    def test_a_duplicate_of_a_child_has_its_own_dead_letter(self, second, broken):
+        story = FlowStory(Operation("child", operations=[STEP])).step((0, 0), 1, "buried").dead("f").dead("step-1")
+        assert story.dead(second).fault(Harm.KILL, 1).broken() == broken
+
     def test_crashes_need_their_faults(self):
         story = FlowStory(STEP).step(0, 1, "killed").dead("f", crashes=1)
         assert story.broken() == ["flow_buried"]
@@ -966,6 +990,26 @@ class TestSteps:
         assert self.twice().fault(harm, 21.6, nodes=[ONE], pid=EXECUTOR).broken() == []
         assert self.twice().fault(harm, 21.6, nodes=[TWO]).broken() == ["step_repeated"]
         assert self.twice().fault(harm, 40, nodes=[ONE], pid=EXECUTOR).broken() == ["step_repeated"]
+
+    @pytest.mark.parametrize(("hook", "at", "broken"), [(3, 33, False), (None, 33, True), (3, 45, True)])
+    def test_a_burial_is_stored_only_after_its_hook(self, hook, at, broken):
+        story = self.twice("buried").fault(Harm.KILL, at, nodes=[ONE])
+        story.plan.on_buried = hook
+        assert story.broken() == (["step_repeated"] if broken else [])
+
+    @pytest.mark.parametrize(("runs", "broken"), [(2, []), (3, ["step_repeated"])])
+    def test_one_fault_may_undo_the_burials_of_a_child_and_of_its_parent(self, runs, broken):
+        story = FlowStory(Operation("child", operations=[STEP])).step((0, 0), 21, "buried").dead("f")
+        for number in range(runs):
+            story.step((0, 0), 40 + 20 * number, "buried", node=TWO)
+        assert story.fault(Harm.KILL, 21.6, nodes=[ONE]).broken() == broken
+
+    @pytest.mark.parametrize(
+        ("outcome", "at", "broken"), [("buried", 22, False), ("buried", 40, True), ("done", 22, True)]
+    )
+    def test_a_lost_consumer_may_revive_the_parent_of_a_buried_step(self, outcome, at, broken):
+        story = FlowStory(Operation("each", items=1)).step(0, 21, outcome, item=1).step(0, 60, item=1)
+        assert story.returns("f:0#1").fault(Harm.KILL, at, nodes=[TWO]).broken() == ["step_repeated"] * broken
 
     def test_one_fault_explains_one_run(self):
         assert self.twice().step(0, 70).fault(Harm.KILL, 21.6, nodes=[ONE]).broken() == ["step_repeated"]

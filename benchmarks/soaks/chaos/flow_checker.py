@@ -45,10 +45,10 @@ def flow_buried(round: Round) -> Findings:
             if not any(_has_failed_for_good(round, flow, step) for step in flow.steps):
                 yield f"no step has failed for good, but it was buried: {letter.reason}", [flow]
     # The history does not have the ids of children and parallel steps, so their letters can only be counted. The
-    # letter of a child stays when its parent is requeued.
+    # letter of a child stays when its parent is requeued. If a fault has duplicated a child, it has two letters.
     dead_parents = sum(bool(flow.letters) + len(flow.requeues) for flow in round.flows)
     unexplained = [letter for letter in round.strays if not (letter.crashes and round.faults)]
-    if len(unexplained) > dead_parents:
+    if (len({letter.id for letter in unexplained}) if round.faults else len(unexplained)) > dead_parents:
         yield f"{dead_parents} flows have died, but these are dead letters of their steps: {unexplained}", []
 
 
@@ -79,6 +79,10 @@ def step_repeated(round: Round) -> Findings:
                 requeues = sum(requeue.at < run.at for requeue in flow.requeues)
                 burials = sum(other.outcome == "buried" for other in earlier)
                 faults = reasons.for_a_repeated_step(round, flow, earlier, run)
+                if step.item or len(step.place) > 1:
+                    faults += [
+                        each for each in reasons.for_a_revived_parent(round, earlier, run) if each not in faults
+                    ]
                 if count > retries + min(requeues, burials) + len(faults) * (len(step.place) if burials else 1):
                     yield f"step {step.name} ran again without a documented reason", [flow]
                     break

@@ -125,6 +125,22 @@ def for_a_repeated_step(round: Round, flow: Flow, earlier: list[Run], run: Run) 
     ]
 
 
+def for_a_revived_parent(round: Round, earlier: list[Run], run: Run) -> list[Fault]:
+    """The faults that may have undone the burial of a flow whose child or parallel step was buried in an ``earlier``
+    run. The history does not show which consumer had the parent. Its redelivery acts like a requeue."""
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and fault.at < run.at
+        if any(
+            other.until < fault.until and fault.at < _outcome_stored(round, node, other)
+            for other in earlier
+            for node in round.plan.consumers
+            if other.outcome == "buried" and node in fault.nodes
+        )
+    ]
+
+
 def for_a_late_step(round: Round, runs: list[Run], later: Run, run: Run) -> list[Fault]:
     """The faults that let this one of a step's ``runs`` start after the run of a ``later`` step. A failover has lost
     the checkpoint, or the consumer had lost its event and started the step before it could notice."""
@@ -273,7 +289,7 @@ def _voids(round: Round, fault: Fault, event: Event, run: Run) -> bool:
     if run.node not in fault.nodes or (fault.harm is Harm.KILL_EXECUTOR and run.pid != fault.pid):
         return False
     has_ended_it = fault.harm is Harm.KILL_EXECUTOR and run.outcome == "killed"  # however long it was silent
-    if fault.at > _outcome_stored(round, run) and not has_ended_it:
+    if fault.at > _outcome_stored(round, run.node, run) and not has_ended_it:
         return False
     match fault.harm:
         case Harm.KILL:
@@ -352,15 +368,19 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
         )
         if not done and any(_voids(round, cause, event, run) for cause in causes for run in killed):
             return True
+        # A task whose acknowledgement was lost is marked as started again, even if it is only going to be buried.
+        losses = [each for each in round.faults if each.harm in (Harm.KILL, *LOSES_CLAIMS) and each.at < fault.at]
+        if event.workload.is_task and any(_voids(round, loss, event, run) for loss in losses for run in event.runs):
+            return True
     return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
 
 
-def _outcome_stored(round: Round, run: Run) -> float:
-    """When the broker certainly knows the run's outcome. A burial waits for the application's ``on_buried``."""
-    settled = _settled(round, run.node, run.until)
+def _outcome_stored(round: Round, node: str, run: Run) -> float:
+    """When this node has certainly stored what follows from the run. A burial waits for ``on_buried``."""
+    settled = _settled(round, node, run.until)
     if round.plan.on_buried is None or run.outcome == "done":
         return settled
-    return _settled(round, run.node, settled + ON_BURIED_WAIT)
+    return _settled(round, node, settled + ON_BURIED_WAIT)
 
 
 def _settled(round: Round, node: str, moment: float, harms: Container[Harm] = tuple(Harm)) -> float:

@@ -13,6 +13,7 @@ from postroom import event_status, list_flows, queue_figures
 from postroom.errors import PostroomError
 from postroom.history.store import store_of
 from postroom.runtime.runtime import broker
+from postroom.wire.headers import NAME
 
 from . import workers  # noqa: F401 - event_status must know which workers keep results
 from .commands import CommandFailedError, dead_letters, search, search_for
@@ -69,6 +70,9 @@ def look(results: bool) -> State:
         counts |= {f"{what} in {queue}": getattr(figures, what) for what in ("ready", "in_hand", "delayed")}
         state.consumers[queue] = figures.consumers
         state.dead += dead_letters(queue) if figures.dead else []
+    if results and PLAN.beat:  # beat publishes its task until the last consumer has stopped
+        waiting = broker().peek("celery.early", counts["ready in celery.early"] or 1)
+        counts["ready in celery.early"] -= sum(event.headers.get(NAME) == "beat" for event in waiting)
     for queue in FLOWS:
         counts |= {f"{what} in {queue}": len(list_flows(queue, state=what)) for what in UNFINISHED}
     state.left = {what: count for what, count in counts.items() if count}
