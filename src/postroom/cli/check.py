@@ -145,7 +145,7 @@ def _of_queues(args: Any) -> CheckResult:
     if args.what == "problems":
         found = [*finder.of_queues(listed), *of_policies(broker)] if args.names else finder.find(listed)
         found = [each for each in found if not args.names or each.queue in ("", *args.names)]
-        gaps = not_checked(None if args.names else broker)
+        gaps = not_checked(broker, all_queues=not args.names)
         fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
         return CheckResult([_status(each) for each in found], [Measure("problems", len(found))], fine)
     outcome = run_checks.of_queues(args.what, broker, args.names, listed, bounds)

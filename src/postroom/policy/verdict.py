@@ -12,6 +12,7 @@ from postroom.wire.reply import Reply, of_error
 from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
 
 IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
+BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a postponed burial waits
 MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
 
 
@@ -230,9 +231,10 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
 
 def burial_postponed(burial: Bury, now: float) -> Reschedule:
     """Returns the verdict for an event whose burial could not be recorded. It waits for as long as it has waited so
-    far, but at least 5 seconds and at most 10 minutes."""
+    far, within ``BURIAL_BACKOFF``."""
     waited = now - (h.moment(burial.headers, h.DIED) or now)
-    return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(5.0, waited), 600.0))
+    least, most = BURIAL_BACKOFF
+    return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(least, waited), most))
 
 
 def burial_resumed(headers: Headers) -> Bury:

@@ -275,6 +275,7 @@ def test_no_call_takes_the_key_of_a_step_that_has_begun(postroom, deploy_after_f
     status = deploy_after_failure(lambda run: run.step(pay, 100), lambda run: [run.step(pay, n) for n in (5, 100)])
     assert "FlowChanged" in status.error
     assert len(effects) == 1
+    assert f"may have had its effect under the key {effects[0][1]}" in status.error
     rewind_flow("shop", "order", "pay")
     postroom.drain()
     paid = [each for each in effects if isinstance(each, tuple)]

@@ -192,5 +192,8 @@ def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, t
         assert f"no problems in 1 queue; {gap}" in check(project).out
         assert gap in project.command("doctor").out
         assert gap in first_page(project)
+        assert "policies were not checked" in project.command("check", "problems", project.invites).out
+        project.environment["POSTROOM_MANAGEMENT"] = rabbit_node.management_url.replace("//", "//guest:wrong@")
+        assert "management API, which does not answer" in project.command("check", "problems").out
         project.environment["POSTROOM_MANAGEMENT"] = rabbit_node.management_url
         assert "no problems in 1 queue |" in check(project).out

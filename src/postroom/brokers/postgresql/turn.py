@@ -3,7 +3,7 @@
 The claims go first, so that their events arrive while the server flushes the settlements to disk.
 
 Another transaction may have locked the row of an event that is to be settled. Then the settlements time out, and are
-repeated without that event. Its own is postponed: the event stays in its claim, and later turns try again."""
+repeated without that event. That event stays claimed, and later turns try to settle it again."""
 
 import itertools
 import logging

@@ -169,7 +169,7 @@ async def hazards(connection: Connection) -> list[Hazard]:
             what = (
                 f"delayed events and retries of all queues are held up in {', '.join(blocked)}, which did not pass on"
                 f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
-                " refuses its due events"
+                " refuses its due events, or a policy sets dead-letter-routing-key"
             )
             return [Hazard(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
     return []

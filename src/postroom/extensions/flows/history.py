@@ -118,8 +118,8 @@ class History:
     def _refuse(self, row: Row, why: str) -> NoReturn:
         if row.state == StepState.BEGUN:
             why += (
-                ". The step has not finished, but may have had its effect. To run it with a new idempotency key, "
-                f"rewind the flow to {row.step!r}"
+                f". The step has not finished, but may have had its effect under the key {row.body.decode()}. "
+                f"Only if it has had none, rewind the flow to {row.step!r}, which gives it a new idempotency key"
             )
         raise FlowChanged(f"{self._label} cannot go on: step {row.step!r} {why}")
 
@@ -187,9 +187,9 @@ class History:
             if likeness is Likeness.OTHER_ARGUMENTS:
                 self._refuse(
                     row,
-                    "has run with other arguments. What can change, such as the time or the rows of a query, belongs "
-                    "in a step, and a step must not modify its arguments. If the code has changed, give this step "
-                    "the old arguments, or put the change under run.patched",
+                    "has run with other arguments, or a call of its function was added before it. What can change, "
+                    "such as the time or the rows of a query, belongs in a step, and a step must not modify its "
+                    "arguments. If the code has changed, revert the change or put it under run.patched",
                 )
             if likeness is Likeness.UNCLEAR:
                 self._refuse(row, f"has run, and the call here may be the same in another form. {_USE_PATCHED}")

@@ -141,19 +141,18 @@ class ProblemFinder:
         return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
 
 
-def not_checked(broker: Broker | None) -> str:
-    """Returns what the list cannot cover in this process, or an empty string. ``broker`` is None if only certain
+def not_checked(broker: Broker, *, all_queues: bool = True) -> str:
+    """Returns what the list cannot cover in this process, or an empty string. ``all_queues`` is False if only certain
     queues were asked for."""
     gaps = []
     if settings().app is None and not registry.assignments() and current().database is None:
         gaps.append(
             "schedules and the application's database were not checked, because no application is named with --app"
         )
-    if broker is not None and not broker.sees_inside and not broker.queues():
-        gaps.append(
-            "policies and queues that the application does not declare were not checked, because RabbitMQ lists them "
-            "only through its management API (the setting management)"
-        )
+    if not broker.sees_inside and not broker.queues():
+        what = "policies and queues that the application does not declare" if all_queues else "policies"
+        why = ", which does not answer or lists no queue" if settings().management else " (the setting management)"
+        gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
     return "; ".join(gaps)
 
 
