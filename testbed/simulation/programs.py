@@ -114,3 +114,8 @@ def get_handler(number: int) -> Any:
 def print_stacks(number: int, **_: Any) -> None:
     """Replaces ``faulthandler.register``."""
     set_handler(number, lambda *_: print("the stacks were requested by signal"))
+
+
+def dump_stacks(*_: Any, **__: Any) -> None:
+    """Replaces ``faulthandler.dump_traceback``."""
+    print("the stacks were requested by message")

@@ -75,7 +75,7 @@ def install(kernel: Kernel, seed: int) -> None:
             },
             random: {"_urandom": entropy.randbytes},
             signal: {"signal": programs.set_handler, "getsignal": programs.get_handler, "siginterrupt": _nothing},
-            faulthandler: {"register": programs.print_stacks},
+            faulthandler: {"register": programs.print_stacks, "dump_traceback": programs.dump_stacks},
             subprocess: {"Popen": programs.Popen},
             gc: {"freeze": _nothing},
             sys: {"stdin": io.StringIO()},

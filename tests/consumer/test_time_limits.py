@@ -44,6 +44,23 @@ def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
     assert log.count("acts.py") >= 1
 
 
+def test_the_stacks_are_logged_even_if_a_worker_holds_the_gil(stage: Stage) -> None:
+    stage.publish("unhurried", {"do": "in C"})
+    consumer = stage.consumer("--queue", "unhurried", "--grace", "0.3", "--kill-after", "30")
+    stage.until(lambda: "in hang_in_c" in stage.log(consumer))
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: SimulatedStage, is_stopping: bool) -> None:
+    """The signal's handler reads the stacks of running threads without the GIL, which can crash the process."""
+    simulated.publish("unhurried", {"do": "wait", "seconds": 3.9, "n": "long"})
+    consumer = simulated.consumer("--queue", "unhurried", "--grace", "10")
+    simulated.until(lambda: "long" in simulated.ns("begin" if is_stopping else "end"))
+    assert simulated.stop(consumer) == 0
+    assert "the stacks were requested by message" in simulated.log(consumer)
+    assert "by signal" not in simulated.log(consumer)
+
+
 @pytest.mark.parametrize(
     ("queue", "where"),
     [("unhurried", "in gate"), ("unhurried_tasks", "in sleep")],

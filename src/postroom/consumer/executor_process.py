@@ -10,7 +10,7 @@ import subprocess
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Struct, ValidationError
 
@@ -23,11 +23,13 @@ from postroom.executor.protocol import (
     RUNNING,
     SENT,
     SOFT_LIMIT,
+    STACKS,
     Down,
     DrainOutboxes,
     Fork,
     Forked,
     Frames,
+    GetStacks,
     Interrupted,
     Item,
     OutboxesDrained,
@@ -48,6 +50,9 @@ from postroom.wire.event import Progress
 from .in_flight import InFlightEvent, InFlightState
 
 Callback = Callable[["ExecutorProcess", Any], None]
+
+ANSWER_TIMEOUT: Final = 1.0
+"""Seconds after which an executor that has not sent its stacks is assumed to hold the GIL in C."""
 
 
 class Busy(Struct, frozen=True):
@@ -115,6 +120,7 @@ class ExecutorProcess:
         self._latest_place = 0
         self._recalled: set[int] = set()
         self._stacks: dict[InFlightEvent, str] = {}
+        self._dump_by_signal: asyncio.TimerHandle | None = None
         self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
         self.pid = 0  # unknown until a forked executor has sent it
         self.status: int | None = None  # the exit status
@@ -271,8 +277,22 @@ class ExecutorProcess:
         if not self.stopping:  # it would not read the message
             self.send(Interrupted())
 
+    def dump_stacks(self) -> None:
+        """Makes the executor write the stacks of all threads to stderr, by a signal if it does not answer in time."""
+        if self._dump_by_signal is None:
+            self.send(GetStacks(dump=True))
+            self._dump_by_signal = self._loop.call_later(ANSWER_TIMEOUT, self._signal_for_stacks)
+
+    def _signal_for_stacks(self) -> None:
+        self._dump_by_signal = None
+        if self.status is None:
+            self.signal(STACKS)
+
     def noted(self, stacks: dict[int, str]) -> None:
         """Stores the stacks that the executor has reported."""
+        if self._dump_by_signal is not None:
+            self._dump_by_signal.cancel()
+            self._dump_by_signal = None
         self._stacks = {self.events[place]: stack for place, stack in stacks.items() if place in self.events}
 
     def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:

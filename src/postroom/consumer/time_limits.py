@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from postroom.brokers.session import InHandLimit
-from postroom.executor.protocol import STACKS, QueueDeclaration
+from postroom.executor.protocol import QueueDeclaration
 
 from .choice import in_short
 from .executor_process import Busy, ExecutorProcess
@@ -74,7 +74,7 @@ class TimeLimits:
             if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
                 self._warned.add(busy.event)
                 self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)
-                executor.signal(STACKS)
+                executor.dump_stacks()
             if max(busy.past_limit, busy.past_cancel) >= 0:
                 executor.interrupt(busy)
             if self._past_hard_limit(busy) >= 0:

@@ -33,7 +33,8 @@ SOFT_LIMIT = signal.SIGURG
 workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
 
 STACKS = signal.SIGUSR1
-"""Sent when an event is past half of its limit: the executor writes all stacks to stderr, even from within C."""
+"""The signal that makes an executor write all stacks to stderr, even from within C. It reads them without the GIL,
+which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
 
 PROTOCOL = 12
@@ -232,8 +233,10 @@ class Recall(Struct, tag=11, array_like=True):
 
 
 class GetStacks(Struct, tag=16, array_like=True):
-    """Down: send the stack traces of the running workers. An executor that hangs in C, or is stopping, does not
-    answer."""
+    """Down: send the stack traces of the running workers. With ``dump``, also write those of all threads to stderr.
+    An executor that holds the GIL in C does not answer."""
+
+    dump: bool = False
 
 
 class Interrupted(Struct, tag=25, array_like=True):

@@ -1,9 +1,11 @@
 """The started workers of an executor: hands them the consumer's events, and reports their progress."""
 
+import faulthandler
 import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from .async_worker import Slots, WorkerTasks
 
 MAX_PROGRESS_LENGTH: Final = 100  # characters
+STDERR: Final = 2  # the descriptor, because the application may have replaced sys.stderr
 
 Started = tuple[QueueRunner, OwnThread | None]
 """A worker, and the thread on which it has started if it needs one of its own."""
@@ -111,7 +114,7 @@ class Workers:
             elif isinstance(message, Recall):
                 self._send(GaveBack(queues[message.queue].recall()))
             elif isinstance(message, GetStacks):
-                self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
+                self._send_stacks(message)
             elif isinstance(message, Interrupted):
                 for each in self._pool.threads:
                     each.slot.unblock()
@@ -122,12 +125,25 @@ class Workers:
                 break
         for runner, _ in self._started:
             runner.stopping.set()
+        answer = (self._answer_while_stopping, inbox)
+        threading.Thread(target=exit_on_error, args=answer, name="postroom-stacks", daemon=True).start()
         self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
         for queue in queues.values():
             if isinstance(queue, QueueThreads):
                 queue.join()
         if self._main is not None:
             self._main.end()
+
+    def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:
+        for message in inbox:
+            if isinstance(message, GetStacks):
+                self._send_stacks(message)
+
+    def _send_stacks(self, request: GetStacks) -> None:
+        if request.dump:
+            with suppress(OSError, ValueError):  # the application has closed stderr
+                faulthandler.dump_traceback(STDERR, all_threads=True)
+        self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
 
     def _drain_outboxes(self, queues: list[str]) -> None:
         from postroom.relay.until_empty import drain_outboxes  # most executors do not need it

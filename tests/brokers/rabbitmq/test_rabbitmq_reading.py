@@ -9,6 +9,7 @@ from contextlib import closing
 import pika
 import pytest
 
+from postroom import Queue
 from postroom.brokers.base import Broker, EventState, SweepAction
 from postroom.brokers.rabbitmq import delays, readers
 from postroom.brokers.rabbitmq.amqp.connection import Connection
@@ -144,6 +145,7 @@ def test_dead_letters_are_read_during_an_alarm(host: Host, caplog: pytest.LogCap
 
 @pytest.mark.usefixtures("own_registry")
 def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
+    Queue("mails")
     host.set_policy(LIMIT)
     buried = host.bury()
     with closing(host.read_only()) as monitor:
