@@ -22,6 +22,7 @@ from .history import (
     REMOVERS_LOCK,
     Answer,
     Began,
+    Fault,
     Harm,
     Publish,
     Reached,
@@ -35,12 +36,15 @@ from .history import (
 )
 from .plan import Plan, Step
 from .programs import FLOW_QUEUES
+from .reasons import LOSES_CLAIMS
 from .stage import Stage, causing
 
 STUCK = 90.0
 """Seconds without progress after which the round gives up: longer than a lease and the longest reconnect backoff."""
 LATE_ON_RABBITMQ = 180.0
 """Seconds by which a delayed event may be late after a restart of RabbitMQ, as docs/reference/brokers.md says."""
+STALLED_FLOW = 600.0
+"""Seconds for which a flow may pause after two consumers have held its event, as docs/how-to/flows.md says."""
 LEAST = 4.0
 """Seconds of load in a round without faults."""
 
@@ -179,8 +183,12 @@ def _wait_until_drained(stage: Stage) -> bool:
     began = progressed = time.monotonic()
     seen, was_idle = 0, False
     stuck = STUCK + (LATE_ON_RABBITMQ if stage.plan.broker == "rabbitmq" else 0.0)
-    while time.monotonic() < min(progressed + stuck, began + 5 * stuck):
+    has_lost_claims = any(isinstance(each, Fault) and each.harm in LOSES_CLAIMS for each in stage.history.read())
+    extra = 0.0
+    while time.monotonic() < min(progressed + stuck, began + 5 * stuck) + extra:
         state = stage.look()
+        if has_lost_claims and time.monotonic() > progressed + STUCK / 2:
+            extra = max(extra, STALLED_FLOW * any(_may_be_stalled(queue, state) for queue in FLOW_QUEUES))
         if _has_only_obsolete_events(state):
             state = stage.look("hasten")
         records = [each for each in stage.history.read() if not isinstance(each, Ticked)]  # these never end
@@ -193,6 +201,12 @@ def _wait_until_drained(stage: Stage) -> bool:
             seen, progressed = len(records), time.monotonic()
         time.sleep(min(0.3 + (time.monotonic() - began) / 10, 3.0))
     return False
+
+
+def _may_be_stalled(queue: str, state: State) -> bool:
+    """Whether a flow of the queue counts as running, although the queue has only delayed events."""
+    left = {what for what in ("running", "delayed", "ready", "in_hand") if f"{what} in {queue}" in state.left}
+    return left == {"running", "delayed"}
 
 
 def _has_only_obsolete_events(state: State) -> bool:
