@@ -313,3 +313,11 @@ def test_events_that_are_slow_to_arrive_are_not_reported_as_absent(
         else:
             far.move_out("mails", lambda events, *_: found.extend(events))
     assert ids(found) == [large.id]
+
+
+def test_peeking_at_many_suspects_duplicates_none(host: Host) -> None:
+    """Each is replaced by a copy, and a quorum queue may drop a burst of acknowledgements before a close."""
+    suspects = [Message(new_id(), b"null", {"postroom-suspect": True}, time.time()) for _ in range(500)]
+    host.broker.publish("mails", suspects, 0, PATIENCE)
+    for _ in range(READS):
+        assert sorted(ids(host.broker.peek("mails", 1000))) == sorted(ids(suspects))

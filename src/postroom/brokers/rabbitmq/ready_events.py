@@ -21,6 +21,10 @@ from .rotation import CarefulReader
 DEAD_LETTER_DELAY: Final = 0.25
 """Seconds within which RabbitMQ normally dead-letters an event."""
 DEAD_LETTER_INTERVAL: Final = 0.02
+COPIES_AT_ONCE: Final = 10
+"""A channel with 32 pending commands for a quorum queue buffers further acknowledgements, and loses them when it is
+closed, which would leave both an event and its copy. The confirmation of each group of copies shows that the queue
+has the acknowledgements of the group before."""
 
 
 async def peek(connection: Connection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:
@@ -97,7 +101,8 @@ async def _replace_some(browser: Browser, reader: CarefulReader, name: str, even
         confirms = await ConfirmChannel.on(connection)
         with suppress(BrokerError):  # they are then returned
             if not await reader.obstacle(name, topology.EXCHANGE):
-                await confirmed([replace(event) for event in chosen])
+                for start in range(0, len(chosen), COPIES_AT_ONCE):
+                    await confirmed([replace(event) for event in chosen[start : start + COPIES_AT_ONCE]])
     return list(others.values())
 
 
