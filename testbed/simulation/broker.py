@@ -142,6 +142,7 @@ class SimulatedSession(MemorySession):
         self._process = current().process
         self._lease_ends = math.inf
         self._losses = 0
+        self._acks_arrive = 0.0  # a close does not overtake them, even if the latency has fallen meanwhile
         self._notes: dict[object, Headers] = {}
         self._reconnecting: asyncio.Task[None] | None = None
         self._process.on_exit.append(self._end_with_process)
@@ -216,7 +217,8 @@ class SimulatedSession(MemorySession):
     # Settling
 
     def ack(self, deliveries: Sequence[Delivery]) -> None:
-        self._loop.call_later(ACK_DELAY + self.link.latency, self._if_connected, super().ack, deliveries)
+        self._acks_arrive = max(self._acks_arrive, self._loop.time() + ACK_DELAY + self.link.latency)
+        self._loop.call_at(self._acks_arrive, self._if_connected, super().ack, deliveries)
 
     def give_back(self, deliveries: Sequence[Delivery]) -> None:
         for each in deliveries:  # commands arrive in order, so a note that is still on its way comes first
@@ -255,7 +257,7 @@ class SimulatedSession(MemorySession):
         return bool(done) and losses == self._losses
 
     async def close(self) -> None:
-        await asyncio.sleep(ACK_DELAY + self.link.latency)
+        await asyncio.sleep(max(self._acks_arrive - self._loop.time(), self.link.latency) + ACK_DELAY)
         if self._reconnecting is not None:
             self._reconnecting.cancel()
         if self.is_connected:

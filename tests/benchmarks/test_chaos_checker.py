@@ -374,6 +374,12 @@ class TestCeleryTasks:
         story.plan.options = {node: ["--grace", "0.5"]}
         assert story.fault(Harm.STOP, 1.5, 2.1, [ONE]).run("a", 10).broken() == broken
 
+    @pytest.mark.parametrize(("node", "broken"), [(ONE, []), (TWO, ["buried"])])
+    def test_a_stop_with_grace_buries_a_task_without_acks_late(self, node, broken):
+        story = self.story().publish("a", queue=TASKS).run("a", 1, 2, "killed").dead("a", crashes=1)
+        story.plan.options = {node: ["--grace", "0.5"]}
+        assert story.fault(Harm.STOP, 1.5, 2.1, [ONE]).broken() == broken
+
     def test_a_hard_time_limit_buries_its_own_task_and_repeats_a_neighbour_with_acks_late(self):
         story = (
             self.story(acks_late=True).publish("a", queue=TASKS, hangs=True, hard_timeout=1).publish("b", queue=TASKS)
@@ -723,6 +729,12 @@ class TestSizes:
         assert story.run("c", 4).broken() == ["recycle"]
         story.plan.workloads[0].recycle_events = 3
         assert story.broken() == []
+
+
+@pytest.mark.parametrize(("broker", "broken"), [("rabbitmq", []), ("postgresql", ["concurrency"])])
+def test_on_rabbitmq_reading_may_make_a_suspect_that_runs_in_addition(broker, broken):
+    story = Story(broker, concurrency=1).publish("a").publish("b").remove("drop", 5)
+    assert story.run("a", 10, pid=1).run("b", 10, pid=2).broken() == broken
 
 
 class TestTimeLimits:

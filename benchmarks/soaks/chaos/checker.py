@@ -496,7 +496,12 @@ def _beyond(round: Round, node: str, runs: Runs, total: int, each: int) -> Findi
         if max(pids.values()) > each:
             yield f"an executor of {node} ran {max(pids.values())} at the same time, and may run {each}", events
         elif len(running) > (most := total * (1 + reasons.for_more_pools(round, running[0][1], running[-1][1]))):
-            suspect = any(pids[run.pid] == 1 and reasons.for_a_suspect(round, event, run) for event, run in running)
+            # RabbitMQ counts a redelivery whenever a removal reads an event, and two of them make it a suspect.
+            was_read = round.plan.broker == "rabbitmq" and bool(round.removals)
+            suspect = any(
+                pids[run.pid] == 1 and (was_read or reasons.for_a_suspect(round, event, run))
+                for event, run in running
+            )
             if len(running) > most + suspect:
                 yield f"{node} ran {len(running)} at the same time, and may run {total}", events
 

@@ -372,7 +372,10 @@ def _may_count_as_crash(round: Round, fault: Fault, event: Event) -> bool:
         losses = [each for each in round.faults if each.harm in (Harm.KILL, *LOSES_CLAIMS) and each.at < fault.at]
         if event.workload.is_task and any(_voids(round, loss, event, run) for loss in losses for run in event.runs):
             return True
-    return fault.harm is not Harm.STOP and any(_voids(round, fault, event, run) for run in event.runs)
+    # A Celery task without ``acks_late`` counts as lost even if the end of a grace period has interrupted it.
+    is_harmless = fault.harm is Harm.STOP and (not event.workload.is_task or event.workload.acks_late)
+    is_harmless |= fault.harm is Harm.STOP and "--grace" not in round.plan.flags(fault.nodes[0])
+    return not is_harmless and any(_voids(round, fault, event, run) for run in event.runs)
 
 
 def _outcome_stored(round: Round, node: str, run: Run) -> float:
