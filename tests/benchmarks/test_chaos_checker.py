@@ -204,6 +204,15 @@ class TestBounds:
             story.publish(str(number)).run(str(number), 10 + number * interval)
         assert story.broken() == broken
 
+    @pytest.mark.parametrize(
+        ("last", "at", "broken"), [(TWO, 11.1, []), (ONE, 11.1, ["rate"]), (TWO, 10.95, ["rate"])]
+    )
+    def test_one_event_may_start_early_when_its_key_moves(self, last, at, broken):
+        story = Story(rate=2).publish("last").run("last", at, node=last)
+        for number in range(4):
+            story.publish(str(number)).run(str(number), 10 + number * 0.3)
+        assert story.broken() == broken
+
     @pytest.mark.parametrize(("frozen", "broken"), [(8, []), (1, ["rate"]), (20, ["rate"])])
     def test_a_freeze_may_bring_starts_together(self, frozen, broken):
         story = Story(rate=2).fault(Harm.STALL, frozen, frozen + 2, [ONE])
@@ -833,6 +842,14 @@ class TestOtherPromises:
         assert story.publish("b", 2).run("b", 10).broken() == broken
 
     @pytest.mark.parametrize(("attempts", "broken"), [(1, []), (3, ["result"])])
+    def test_unique_may_replace_an_event_whose_burial_was_lost(self, attempts, broken):
+        story = (
+            Story(keep_results=True, unique=True, max_attempts=attempts).publish("a").run("a", 1, outcome="killed")
+        )
+        story.state.effects["a"], story.state.results = 1, {"a": ("dead", None), "b": ("done", result_of("b"))}
+        assert story.fault(Harm.KILL, 1.6, nodes=[ONE]).publish("b", 2).run("b", 10).broken() == broken
+
+    @pytest.mark.parametrize(("attempts", "broken"), [(1, []), (3, ["result"])])
     def test_once_loses_its_result_also_if_the_burial_is_lost(self, attempts, broken):
         story = Story(keep_results=True, once=True, max_attempts=attempts).publish("a").run("a", 1, outcome="killed")
         story.fault(Harm.KILL, 1.6, nodes=[ONE]).run("a", 2, outcome="skipped", node=TWO)
@@ -980,6 +997,14 @@ class TestTheEndOfAFlow:
         story.state.checkpoints[event] = ["work"]
         assert story.broken() == ["checkpoints_left"]
 
+    @pytest.mark.parametrize(
+        ("row", "node", "broken"), [("!key", ONE, False), ("!key", TWO, True), ("work", ONE, True)]
+    )
+    def test_a_consumer_that_has_lost_the_flow_may_leave_the_result_of_once(self, row, node, broken):
+        story = FlowStory(ONCE).fault(Harm.EXPIRE, 1, 8, [node]).cancel("f", 3, True).step(0, 8, effect=True)
+        story.state.checkpoints["f"] = [row]
+        assert ("checkpoints_left" in story.broken()) == broken
+
     def test_a_notification_is_kept_only_for_a_flow_that_never_began(self):
         done, cancelled = FlowStory(STEP).step(0, 1).returns("f:0"), FlowStory(STEP).cancel("f", 1, True)
         done.state.checkpoints = cancelled.state.checkpoints = {"f": ["?go"]}
@@ -1122,6 +1147,21 @@ class TestCancelledFlows:
     def test_a_flow_without_a_step_left_ends_normally(self, cancelled, broken):
         story = FlowStory(STEP, ONCE).step(0, 1).step(1, 3, effect=True).returns("f:0", "f:1")
         assert story.cancel("f", cancelled, True).broken() == broken
+
+    @pytest.mark.parametrize(("node", "at", "broken"), [(ONE, 9, False), (TWO, 9, True), (ONE, 30, True)])
+    def test_a_consumer_that_was_cut_off_may_finish_the_last_step(self, node, at, broken):
+        story = FlowStory(STEP, ONCE).step(0, 1).fault(Harm.DISCONNECT, 1.2, 8, [node]).cancel("f", 8, True)
+        assert ("flow_cancel" in story.step(1, at, effect=True).returns("f:0", "f:1").broken()) == broken
+
+    @pytest.mark.parametrize(("kills", "letters", "broken"), [(3, 1, False), (2, 1, True), (3, 0, True)])
+    def test_a_child_that_crashes_bury_does_not_compensate(self, kills, letters, broken):
+        story = FlowStory(Operation("child", operations=[ONCE, STEP, ONCE]), ONCE).step((0, 0), 1, effect=True)
+        story.cancel("f", 2, True).step(COMPENSATION, 3, effect=True)
+        for number in range(kills):
+            story.fault(Harm.KILL_EXECUTOR, 4 + number, nodes=[ONE], pid=number)
+        if letters:
+            story.dead("step-of-a-child", crashes=kills)
+        assert ("flow_cancel" in story.broken()) == broken
 
     def test_a_refused_cancellation_changes_nothing(self):
         assert self.begun(False).step(COMPENSATION, 4, effect=True).broken() == ["flow_cancel", "flow_lost"]

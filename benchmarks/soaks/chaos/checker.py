@@ -305,8 +305,9 @@ def rate(round: Round) -> Findings:
                 ]
                 if any(fault.harm not in (Harm.KILL, Harm.STOP) for fault in faults):
                     continue
-                # After each restart, one event may start too early.
-                if later.at - earlier.at < (RATE_WINDOW - 1 - len(faults)) / workload.rate:
+                # After each restart, and when the key moves to another consumer, one event may start too early.
+                early = max(len(faults), earlier.node != later.node)
+                if later.at - earlier.at < (RATE_WINDOW - 1 - early) / workload.rate:
                     yield f"{RATE_WINDOW + 1} started within {later.at - earlier.at:.2f} s", [first, last]
                     break
 
@@ -400,7 +401,7 @@ def result(round: Round) -> Findings:
             )
             if is_replaced and reasons.for_a_duplicate(round, event):
                 right += [("unknown", None)] * bool(right)  # it lost its outcome, and then another has replaced it
-                right += [("dead", None)] * bool(right and event.requeues)  # the last outcome that it has stored
+                right += [("dead", None)] * bool(right and may_be_back)  # the last outcome that it has stored
             status = round.state.results.get(event.id)
             if right and status not in right:
                 yield f"its status is {status}, not {right[0]}", [event]

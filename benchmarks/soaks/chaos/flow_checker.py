@@ -151,7 +151,7 @@ def flow_early(round: Round) -> Findings:
 
 def flow_cancel(round: Round) -> Findings:
     """A flow for which ``cancel_event`` returned True ends as cancelled. If it has begun, it compensates, and so does
-    its running child. No other flow compensates."""
+    its running child, unless crashes bury it. No other flow compensates."""
     for flow in round.flows:
         if not flow.may_be_cancelled and any(_compensates(step) for step in flow.steps):
             yield "it was not cancelled, but has compensated", [flow]
@@ -164,23 +164,29 @@ def flow_cancel(round: Round) -> Findings:
         last = flow.steps.get(Step(flow.id, (len(flow.operations) - 1,)), [])
         if flow.status == "done" and last and last[-1].at < flow.cancelled.at:
             continue  # it had no step left
+        if flow.status == "done" and last and reasons.for_an_unnoticed_cancellation(round, flow, last[-1]):
+            continue
         if flow.status != "unknown":
             yield f"it was cancelled, but its status is {flow.status!r}", [flow]
+        is_buried_child = any(letter.crashes for letter in round.strays)
         children = [(place, each.operations) for place, each in walk(flow.operations) if each.kind == "child"]
         for within, operations in [((), flow.operations), *children]:
             has_begun = any(_effects(round, step) for step in flow.steps if step.place[: len(within)] == within)
             ends = [Step(flow.id, (*within, index)) for index in (len(operations) - 1, COMPENSATION)]
-            if has_begun and not any(_effects(round, step) for step in ends):
+            may_be_dead = within and is_buried_child and len(reasons.for_a_crash(round, flow)) >= MAX_CRASHES
+            if has_begun and not may_be_dead and not any(_effects(round, step) for step in ends):
                 yield f"it was cancelled, but step {ends[1].name} has not compensated", [flow]
 
 
 def checkpoints_left(round: Round) -> Findings:
-    """In the end only dead flows have checkpoints. Notifications for a flow that never began may be kept too."""
+    """In the end only dead flows have checkpoints. Notifications for a flow that never began may be kept too, and
+    so may the result of ``run.once`` from a consumer that had lost the flow. Both expire."""
     flows = {flow.id: flow for flow in round.flows}
     for event, steps in round.state.checkpoints.items():
         flow = flows.get(event)
         never_began = flow is not None and (flow.may_be_cancelled or not reasons.exists(round, flow))
-        if not (never_began and all(step.startswith("?") for step in steps)):
+        is_overtaken = flow is not None and any(reasons.for_a_lost_flow(round, flow, run) for run in flow.runs)
+        if not all((never_began and step[0] == "?") or (is_overtaken and step[0] == "!") for step in steps):
             yield f"{event} is not dead, but has the rows {steps}", [flow] if flow else []
 
 

@@ -125,6 +125,16 @@ def for_a_repeated_step(round: Round, flow: Flow, earlier: list[Run], run: Run) 
     ]
 
 
+def for_a_lost_flow(round: Round, flow: Flow, run: Run) -> list[Fault]:
+    """The faults by which this run may have ended after another consumer had taken its flow over."""
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in LOSES_CLAIMS and fault.at < run.until and _voids(round, fault, flow, run)
+        if run.at < fault.until + round.plan.margin
+    ]
+
+
 def for_a_revived_parent(round: Round, earlier: list[Run], run: Run) -> list[Fault]:
     """The faults that may have undone the burial of a flow whose child or parallel step was buried in an ``earlier``
     run. The history does not show which consumer had the parent. Its redelivery acts like a requeue."""
@@ -185,6 +195,18 @@ def for_an_orphaned_flow(round: Round, flow: Flow) -> list[Fault]:
         for fault in round.faults
         if fault.harm in LOSES_CLAIMS and flow.publish.at < fault.until and fault.at < flow.cancelled.at
         if flow.cancelled.at < fault.until + round.plan.margin
+    ]
+
+
+def for_an_unnoticed_cancellation(round: Round, flow: Flow, run: Run) -> list[Fault]:
+    """The faults by which the consumer of this run was executing the flow when it was cancelled, although the broker
+    had taken the flow's event back."""
+    assert flow.cancelled is not None
+    return [
+        fault
+        for fault in round.faults
+        if fault.harm in LOSES_CLAIMS and run.node in fault.nodes and flow.publish.at < fault.until
+        if fault.at < flow.cancelled.at and run.at < fault.until + round.plan.margin
     ]
 
 
