@@ -1,0 +1,22 @@
+"""Reads the tables of docs/reference/public-interface.md."""
+
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import postroom
+
+PAGE = Path(__file__).resolve().parents[1] / "docs/reference/public-interface.md"
+FOR_USERS = "Modules and names"
+FOR_PROGRAMS = "Names that other programs refer to"
+STARTED = "Modules that a running process starts"
+
+
+def listed(*headings):
+    """Returns the names of each module in the tables under these headings."""
+    found = defaultdict(set)
+    for heading in headings:
+        section = PAGE.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        for module, cell in re.findall(r"^\| `([\w.]+)` \|([^|]*)\|", section, re.MULTILINE):
+            found[module] |= set(postroom.__all__ if module == "postroom" else re.findall(r"`(\w+)`", cell))
+    return dict(found)
