@@ -14,8 +14,8 @@ from postroom.brokers.postgresql import address as postgresql
 from postroom.brokers.rabbitmq import address as rabbitmq
 from postroom.errors import SettingsError
 from postroom.live import token
-from postroom.operate.alert_incidents import Incident
-from postroom.operate.alert_messages import AlertMessage, send
+from postroom.operate.health.alert_incidents import Incident
+from postroom.operate.health.alert_messages import AlertMessage, send
 from postroom.runtime import runtime
 from postroom.settings import SETTINGS
 

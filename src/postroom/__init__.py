@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from postroom.extensions.flows.run import AsyncRun, Run
     from postroom.extensions.flows.signals import anotify_flow, notify_flow
     from postroom.extensions.job import Job, job
-    from postroom.operate.figures import QueueFigures, queue_figures
-    from postroom.operate.flows import Flow, list_flows, rewind_flow
+    from postroom.operate.events.flows import Flow, list_flows, rewind_flow
+    from postroom.operate.health.figures import QueueFigures, queue_figures
     from postroom.queues.dead_letter import DeadLetter, on_buried
     from postroom.queues.lifespan import lifespan
     from postroom.queues.middleware import around_consume, around_publish
@@ -109,8 +109,8 @@ _LATE = {
     "extensions.flows.run": ("AsyncRun", "Run"),
     "extensions.flows.signals": ("anotify_flow", "notify_flow"),
     "extensions.job": ("Job", "job"),
-    "operate.figures": ("QueueFigures", "queue_figures"),
-    "operate.flows": ("Flow", "list_flows", "rewind_flow"),
+    "operate.health.figures": ("QueueFigures", "queue_figures"),
+    "operate.events.flows": ("Flow", "list_flows", "rewind_flow"),
     "queues.dead_letter": ("DeadLetter", "on_buried"),
     "queues.lifespan": ("lifespan",),
     "queues.middleware": ("around_consume", "around_publish"),

@@ -21,7 +21,7 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     It is idempotent. Raises PostroomError for an unsupported database, and SettingsError."""
     from alembic import op
 
-    from postroom.operate.sql import statements
+    from postroom.operate.deploy.sql import statements
     from postroom.outbox.dialect import vendor_of
     from postroom.runtime.runtime import settings
     from postroom.url import checked_namespace, namespace_of

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from .errors import SettingsError
+from postroom.errors import SettingsError
 
 REQUEST_TIMEOUT: Final = 5.0  # for a request to arrive, and for its answer to leave
 MAX_REQUEST_BYTES: Final = 4096

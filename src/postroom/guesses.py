@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from .errors import did_you_mean
+from postroom.errors import did_you_mean
 
 
 def _by_guess(table: Mapping[str, str]) -> dict[str, str]:

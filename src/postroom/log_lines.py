@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from .printable import json_line, safe_record
+from postroom.printable import json_line, safe_record
 
 
 class LogStyle(Struct, frozen=True, array_like=True):

@@ -3,8 +3,8 @@
 import re
 from typing import Final
 
-from .errors import SettingsError
-from .url import masked, masked_url
+from postroom.errors import SettingsError
+from postroom.url import masked, masked_url
 
 _INVISIBLE: Final = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060\u202a\u202c"
 """The byte-order mark, and characters without width that web pages and chat programs add to copied text."""

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from .errors import SettingsError
-from .pasted import bare_url, unquoted, with_escaped_login
-from .url import masked, masked_url
+from postroom.errors import SettingsError
+from postroom.pasted import bare_url, unquoted, with_escaped_login
+from postroom.url import masked, masked_url
 
 DEFAULT_BROKER = "sqlite:///postroom.db"
 TEST_BROKER: Final = "memory://postroom-testing"

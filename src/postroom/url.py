@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
-from .errors import SettingsError, did_you_mean
+from postroom.errors import SettingsError, did_you_mean
 
 _KEYWORD: Final = (
     r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|api_?key|_key)(?:\s*=|%3D|[\"']\s*:|:\s)"

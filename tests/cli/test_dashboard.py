@@ -18,7 +18,7 @@ from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
-from tests.operate.test_flows import write_flows
+from tests.operate.events.test_flows import write_flows
 
 Axe = pytest.importorskip(
     "axe_playwright_python.sync_playwright", reason="ACCESSIBILITY IS NOT TESTED: axe-playwright-python is missing"

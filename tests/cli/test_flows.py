@@ -11,7 +11,7 @@ from postroom.cli.main import main
 from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
-from tests.operate.test_flows import write_flows
+from tests.operate.events.test_flows import write_flows
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,8 @@ from typing import IO
 
 import pytest
 
-from postroom.operate import prometheus
-from postroom.operate.problems import Problem
+from postroom.operate.health import prometheus
+from postroom.operate.health.problems import Problem
 from postroom.policy.checks import CheckState, Level
 from postroom.wire.message import Message
 from testbed.rabbit import free_ports

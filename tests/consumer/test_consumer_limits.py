@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from postroom.operate import run_checks
-from postroom.operate.listing import listing
-from postroom.operate.problems import ProblemFinder
+from postroom.operate.health import run_checks
+from postroom.operate.health.listing import listing
+from postroom.operate.health.problems import ProblemFinder
 from postroom.policy.checks import Bounds, CheckState
 from postroom.wire import headers as h
 from testbed.waiting import PATIENCE

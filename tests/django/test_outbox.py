@@ -424,7 +424,7 @@ django.setup()
 call_command("migrate", verbosity=0)
 from postroom import Queue, queue_json_publish
 from postroom.errors import OutboxError
-from postroom.operate.outbox import look
+from postroom.operate.events.outbox import look
 from postroom.relay.sources import sources
 try:
     with transaction.atomic():

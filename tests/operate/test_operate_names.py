@@ -10,9 +10,9 @@ from postroom.brokers.session import Delivery
 from postroom.consumer.metrics import Metrics
 from postroom.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
 from postroom.history.store import store_of
-from postroom.operate import prometheus
-from postroom.operate.metrics import MetricsReader
-from postroom.operate.problems import ProblemFinder
+from postroom.operate.health import prometheus
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.problems import ProblemFinder
 from postroom.policy.checks import CheckState
 from postroom.wire import headers as h
 from postroom.wire.message import Message

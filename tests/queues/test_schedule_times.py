@@ -10,7 +10,7 @@ import pytest
 
 from postroom import Queue, Tick, assign_queue, cron
 from postroom.errors import DeclarationError
-from postroom.operate.doctor import diagnose
+from postroom.operate.health.doctor import diagnose
 from postroom.queues import registry
 from postroom.queues.schedule_doubts import doubt
 from postroom.queues.schedule_times import Schedule

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from postroom import configure
 from postroom.errors import SettingsError
-from postroom.operate.outbox import look
+from postroom.operate.events.outbox import look
 from postroom.relay.sources import sources
 from postroom.runtime import runtime
 from postroom.sqlalchemy import bind

@@ -16,7 +16,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.operate.listing import in_broker
+from postroom.operate.health.listing import in_broker
 from postroom.policy.report import WorkerReport
 from postroom.queues.discovery import celery_queue
 from postroom.relay import background_relay

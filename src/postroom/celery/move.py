@@ -8,8 +8,8 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from postroom.errors import BrokerError, PostroomError
+from postroom.operate.events.move import Moved
 from postroom.operate.formatting import counted
-from postroom.operate.move import Moved
 from postroom.queues.discovery import celery_queue
 from postroom.url import masked_url
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from postroom.operate import audit
+from postroom.operate.events import audit
 from postroom.operate.formatting import moment, span
 from postroom.printable import json_line, safe, show
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from postroom.brokers.base import Broker
-from postroom.operate.purge import cancel
+from postroom.operate.events.purge import cancel
 from postroom.printable import safe, show
 
 from .app_and_broker import broker_with_queue

@@ -14,11 +14,11 @@ from typing import Any
 from msgspec import structs
 
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate import run_checks
 from postroom.operate.formatting import counted, span
+from postroom.operate.health import run_checks
+from postroom.operate.health.problems import Problem, ProblemFinder, not_checked, of_policies
+from postroom.operate.health.run_checks import CheckResult, Measure, Status, worst_first
 from postroom.operate.import_application import load
-from postroom.operate.problems import Problem, ProblemFinder, not_checked, of_policies
-from postroom.operate.run_checks import CheckResult, Measure, Status, worst_first
 from postroom.policy.checks import Bounds, CheckState, Level
 from postroom.printable import safe, show
 from postroom.runtime.runtime import connect, settings

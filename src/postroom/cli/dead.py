@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from postroom.brokers.base import Broker, SweepAction
-from postroom.operate import dead
+from postroom.operate.events import dead
 from postroom.operate.formatting import count, counted, first_line, moment, named, payload, payload_fields
 from postroom.printable import json_line, safe, safe_lines, show
 from postroom.queues.dead_letter import Letter, letter

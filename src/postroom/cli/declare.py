@@ -16,8 +16,8 @@ from postroom.history.store import UNRECORDED
 from postroom.history.stream import STREAM as HISTORY
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, REVOKED
-from postroom.operate.alerts import STREAM
-from postroom.operate.audit import AUDIT
+from postroom.operate.events.audit import AUDIT
+from postroom.operate.health.alerts import STREAM
 from postroom.operate.queue_names import check
 from postroom.printable import show
 from postroom.queues import registry

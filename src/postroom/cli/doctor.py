@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from postroom.brokers.finding import Finding
-from postroom.operate.doctor import diagnose
+from postroom.operate.health.doctor import diagnose
 from postroom.printable import json_line, safe, safe_record
 
 from .app_and_broker import settings_for

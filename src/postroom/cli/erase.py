@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from postroom.matching import Value
-from postroom.operate.erase import NEVER_REACHED, Report, erase
+from postroom.operate.events.erase import NEVER_REACHED, Report, erase
 from postroom.operate.formatting import count, counted
 from postroom.printable import json_line, safe, show
 

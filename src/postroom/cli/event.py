@@ -9,9 +9,9 @@ from msgspec import structs
 
 from postroom.errors import PostroomError
 from postroom.history.attempt import Attempt
+from postroom.operate.events.story import Story, locate, story, without_queue
 from postroom.operate.formatting import first_line, moment, payload, payload_fields, span
 from postroom.operate.queue_names import check
-from postroom.operate.story import Story, locate, story, without_queue
 from postroom.printable import json_line, safe, safe_lines, show
 from postroom.wire import headers as h
 from postroom.wire.message import Message

@@ -10,8 +10,8 @@ from msgspec import structs
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate import flow_details, flows
-from postroom.operate.flow_details import Step
+from postroom.operate.events import flow_details, flows
+from postroom.operate.events.flow_details import Step
 from postroom.operate.formatting import UNKNOWN, count, moment, span
 from postroom.operate.queue_names import known
 from postroom.printable import json_line, safe, safe_lines, show

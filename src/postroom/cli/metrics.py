@@ -31,9 +31,9 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    from postroom.operate import backlog, prometheus
-    from postroom.operate.metrics import MetricsReader
-    from postroom.operate.problems import ProblemFinder
+    from postroom.operate.health import backlog, prometheus
+    from postroom.operate.health.metrics import MetricsReader
+    from postroom.operate.health.problems import ProblemFinder
 
     finder = ProblemFinder(broker)
     history = MetricsReader(broker)

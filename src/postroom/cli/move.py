@@ -9,8 +9,8 @@ from typing import Any
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+from postroom.operate.events.move import move
 from postroom.operate.formatting import counted
-from postroom.operate.move import move
 from postroom.pasted import broker_url
 from postroom.printable import safe, show
 from postroom.queues.discovery import load_celery

@@ -128,6 +128,6 @@ def run(args: Any) -> int:
 
 
 async def _watch(*given: Any) -> None:
-    from postroom.operate.alerts import watch  # imported only if the setting alerts is used
+    from postroom.operate.health.alerts import watch  # imported only if the setting alerts is used
 
     await watch(*given)

@@ -4,8 +4,8 @@ import sys
 from typing import Any
 
 from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.operate.events.purge import purge, purge_dead
 from postroom.operate.formatting import counted
-from postroom.operate.purge import purge, purge_dead
 from postroom.printable import show
 from postroom.queues import registry
 

@@ -11,6 +11,6 @@ def add_reason(parser: Any) -> None:
 
 def record(broker: Broker, args: Any, action: str, queue: str, what: str) -> None:
     """Records a change with the command's user and ``--reason``. The other arguments are those of ``audit.Entry``."""
-    from postroom.operate import audit  # --help does without
+    from postroom.operate.events import audit  # --help does without
 
     audit.record(broker, audit.shell_user(), action, queue, what, args.reason)

@@ -11,7 +11,8 @@ from typing import Any
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate import actions
+from postroom.operate.events import actions
+from postroom.operate.events.search import OUTCOMES, STATES, Hit, Query, Result, search
 from postroom.operate.formatting import (
     UNKNOWN,
     clipped,
@@ -23,7 +24,6 @@ from postroom.operate.formatting import (
     with_name,
 )
 from postroom.operate.queue_names import check
-from postroom.operate.search import OUTCOMES, STATES, Hit, Query, Result, search
 from postroom.policy.error_groups import raised
 from postroom.printable import json_line, safe, show
 from postroom.wire.message import Message

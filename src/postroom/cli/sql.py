@@ -6,8 +6,8 @@ after each upgrade of Postroom. It includes the broker's schema if the broker is
 
 from typing import Any
 
+from postroom.operate.deploy.sql import statements
 from postroom.operate.import_application import load
-from postroom.operate.sql import statements
 from postroom.outbox.dialect import SQLALCHEMY_VENDORS
 from postroom.runtime.runtime import settings
 from postroom.settings import DJANGO

@@ -1,6 +1,6 @@
 """Collects this consumer's metrics, and appends a record to ``metrics.stream`` for each minute with activity.
 
-``operate/metrics.py`` reads them. A failed append is retried, and never delays an event.
+``operate/health/metrics.py`` reads them. A failed append is retried, and never delays an event.
 """
 
 import asyncio

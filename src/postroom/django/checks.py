@@ -17,9 +17,9 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from postroom.errors import DeclarationError, SettingsError
-from postroom.operate.doctor import of_extensions, password_in_url, secrets_file
+from postroom.operate.events.outbox import read
+from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
 from postroom.operate.import_application import what_and_where
-from postroom.operate.outbox import read
 from postroom.policy.checks import unrelayed
 from postroom.queues import registry
 from postroom.queues.assign import Assignment

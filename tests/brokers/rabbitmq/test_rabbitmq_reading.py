@@ -16,8 +16,8 @@ from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, Browser
 from postroom.errors import BrokerError, NotPublished
-from postroom.operate.listing import listing
-from postroom.operate.problems.finder import ProblemFinder
+from postroom.operate.health.listing import listing
+from postroom.operate.health.problems.finder import ProblemFinder
 from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode

@@ -15,8 +15,8 @@ from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.errors import UnknownQueue
+from postroom.operate.health.run_checks import declared_bounds, of_queues, read
 from postroom.operate.queue_names import check
-from postroom.operate.run_checks import declared_bounds, of_queues, read
 from postroom.queues.queue import Queue
 from postroom.runtime import runtime
 from postroom.wire.message import Message, new_id

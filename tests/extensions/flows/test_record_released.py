@@ -11,7 +11,7 @@ import pytest
 
 from postroom import cancel_event, event_status, list_flows, notify_flow, rewind_flow
 from postroom.brokers.base import SweepAction
-from postroom.operate.flow_details import look
+from postroom.operate.events.flow_details import look
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from postroom.wire.message import Message

@@ -5,7 +5,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
-from postroom.operate import audit
+from postroom.operate.events import audit
 
 from .page import answer, page
 from .watch import watch

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from postroom.consumer.metrics_records import Outcomes
 from postroom.operate.formatting import count, span
-from postroom.operate.metrics import MetricsReader
+from postroom.operate.health.metrics import MetricsReader
 
 HEIGHT: Final = 100
 """The height of a chart's coordinate system, in which each interval is 1 wide."""

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from postroom.errors import PostroomError
 from postroom.operate.formatting import UNKNOWN, per_second, progress
-from postroom.operate.listing import ListedQueue
+from postroom.operate.health.listing import ListedQueue
 from postroom.policy.checks import long_after
 from postroom.policy.report import Running, WorkerReport
 from postroom.printable import safe_lines

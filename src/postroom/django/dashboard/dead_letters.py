@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate import dead
+from postroom.operate.events import dead
 from postroom.threads import in_background
 
 PAGE_TIMEOUT: Final = 0.2

@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from postroom.brokers.base import SweepAction
 from postroom.errors import PostroomError
-from postroom.operate import dead
+from postroom.operate.events import dead
 from postroom.operate.formatting import counted, named
 from postroom.printable import safe
 from postroom.threads import in_background

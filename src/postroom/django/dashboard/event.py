@@ -8,10 +8,10 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
 from postroom.history.attempt import Attempt
-from postroom.operate import actions, dead
+from postroom.operate.events import actions, dead
+from postroom.operate.events.search import Query
+from postroom.operate.events.story import story
 from postroom.operate.formatting import moment
-from postroom.operate.search import Query
-from postroom.operate.story import story
 from postroom.printable import safe_lines
 from postroom.wire import headers as h
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.operate.events.search import Hit
 from postroom.operate.formatting import clipped, first_line, payload
-from postroom.operate.search import Hit
 from postroom.policy.error_groups import raised
 from postroom.printable import safe, safe_lines
 from postroom.queues.dead_letter import letter

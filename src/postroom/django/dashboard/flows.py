@@ -12,9 +12,9 @@ from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.questions import Cancelling
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow, notify_flow
-from postroom.operate import dead, flow_details, flows
-from postroom.operate.flow_details import Details
-from postroom.operate.purge import cancel
+from postroom.operate.events import dead, flow_details, flows
+from postroom.operate.events.flow_details import Details
+from postroom.operate.events.purge import cancel
 from postroom.operate.queue_names import check
 from postroom.printable import safe, safe_lines
 from postroom.wire.codec import BadBody, parse

@@ -6,8 +6,8 @@ from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
 from postroom.operate.formatting import count
-from postroom.operate.listing import ListedQueue
-from postroom.operate.metrics import ALL
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import ALL
 from postroom.policy.checks import SEVERITY
 
 from .chart import PERIODS, charts, sum_of

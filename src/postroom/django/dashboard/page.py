@@ -14,7 +14,7 @@ from django.views.decorators.http import require_http_methods
 
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
-from postroom.operate import audit
+from postroom.operate.events import audit
 from postroom.operate.formatting import first_line
 from postroom.printable import safe
 from postroom.runtime.runtime import broker

@@ -9,9 +9,9 @@ from django.shortcuts import redirect
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
 from postroom.errors import PostroomError
-from postroom.operate.flows import signalled_by
+from postroom.operate.events.flows import signalled_by
+from postroom.operate.events.purge import purge
 from postroom.operate.formatting import counted
-from postroom.operate.purge import purge
 from postroom.operate.queue_names import check
 from postroom.policy.checks import Level
 from postroom.printable import safe

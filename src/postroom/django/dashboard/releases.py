@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from postroom.consumer.metrics_records import Outcomes
-from postroom.operate.metrics import MetricsReader
+from postroom.operate.health.metrics import MetricsReader
 
 from .chart import failed, finished, mean_duration, short_span
 

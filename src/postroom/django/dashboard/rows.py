@@ -14,9 +14,9 @@ from msgspec import Struct, structs
 from postroom.cli.verbs import by_manage
 from postroom.consumer.metrics_records import Outcomes
 from postroom.operate.formatting import UNKNOWN, count, counted, span
-from postroom.operate.listing import NOT_MADE, ListedQueue
-from postroom.operate.metrics import MetricsReader
-from postroom.operate.problems import Problem
+from postroom.operate.health.listing import NOT_MADE, ListedQueue
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.problems import Problem
 from postroom.policy.checks import CheckState
 from postroom.runtime.runtime import settings as current_settings
 

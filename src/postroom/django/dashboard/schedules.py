@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from postroom.history.attempt import Attempt
 from postroom.history.store import HistoryStore, store_of
-from postroom.operate.schedule_list import planned, publish_now
+from postroom.operate.health.schedule_list import planned, publish_now
 from postroom.policy.checks import CheckState
 from postroom.printable import safe
 from postroom.runtime.extension import PlannedSchedule

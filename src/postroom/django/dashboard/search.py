@@ -14,11 +14,11 @@ from django.shortcuts import redirect
 from django.urls import reverse
 
 from postroom.errors import PostroomError
-from postroom.operate import actions
-from postroom.operate.contents import MARK_SIZE
+from postroom.operate.events import actions
+from postroom.operate.events.contents import MARK_SIZE
+from postroom.operate.events.search import OUTCOMES, STATES, Query, Result, search
 from postroom.operate.formatting import counted
 from postroom.operate.queue_names import check, known
-from postroom.operate.search import OUTCOMES, STATES, Query, Result, search
 from postroom.threads import in_background
 
 from .events import hit_rows

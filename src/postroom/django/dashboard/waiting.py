@@ -5,11 +5,11 @@ from typing import Final
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
-from postroom.operate.flows import signalled_by
+from postroom.operate.events.flows import signalled_by
+from postroom.operate.events.purge import cancel
+from postroom.operate.events.search import Query, search
 from postroom.operate.formatting import counted
-from postroom.operate.purge import cancel
 from postroom.operate.queue_names import check
-from postroom.operate.search import Query, search
 from postroom.printable import safe
 from postroom.wire.headers import was_rescheduled
 

@@ -10,11 +10,11 @@ from msgspec import Struct
 
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.background import Refreshed
+from postroom.operate.health.background import Refreshed
+from postroom.operate.health.listing import Listing, listing, with_flows
+from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.problems import Problem, ProblemFinder, not_checked
 from postroom.operate.import_application import what_and_where
-from postroom.operate.listing import Listing, listing, with_flows
-from postroom.operate.metrics import MetricsReader
-from postroom.operate.problems import Problem, ProblemFinder, not_checked
 from postroom.policy.checks import CheckState, Level
 from postroom.runtime import runtime
 

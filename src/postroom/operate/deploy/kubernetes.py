@@ -9,8 +9,8 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.errors import SettingsError
-from postroom.operate import backlog
-from postroom.operate.backlog import label
+from postroom.operate.health import backlog
+from postroom.operate.health.backlog import label
 from postroom.queues import registry
 from postroom.queues.assign import DEFAULT_TIMEOUT
 from postroom.runtime.runtime import broker, settings

@@ -1,6 +1,6 @@
 """The scrape job and the alerting rules of Prometheus, with the exporter's unit and a dashboard."""
 
-from postroom.operate.run_checks import LATE
+from postroom.operate.health.run_checks import LATE
 from postroom.policy.checks import CheckState
 
 from . import grafana

@@ -18,8 +18,8 @@ from postroom.extensions.flows import exactly_once
 from postroom.extensions.flows.messages import Notification
 from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
-from postroom.operate import flows
-from postroom.operate.flow_details import look
+from postroom.operate.events import flows
+from postroom.operate.events.flow_details import look
 from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing import faults

@@ -21,7 +21,7 @@ from postroom.consumer.metrics_records import (
     MetricsRecord,
     Outcomes,
 )
-from postroom.operate.dead import move
+from postroom.operate.events.dead import move
 from postroom.runtime.runtime import broker
 from postroom.wire import headers as h
 from postroom.wire.message import Message, new_id
@@ -162,7 +162,7 @@ def test_many_letters_are_moved_after_the_answer(
     bury(postroom, *["unknown"] * 500)
     (error,) = errors(root)
     answered = threading.Event()
-    monkeypatch.setattr("postroom.operate.dead.move", lambda *which: answered.wait(PATIENCE) and move(*which))
+    monkeypatch.setattr("postroom.operate.events.dead.move", lambda *which: answered.wait(PATIENCE) and move(*which))
     monkeypatch.setattr("postroom.django.dashboard.dead_pages.MOVE_TIMEOUT", 0)
     assert "The rest of them follows" in root.post(error, {"requeue": "all"}, follow=True).content.decode()
     answered.set()

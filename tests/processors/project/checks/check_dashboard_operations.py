@@ -22,8 +22,8 @@ from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
 from postroom.history.attempt import Attempt
 from postroom.history.store import HistoryStore
-from postroom.operate import audit
-from postroom.operate.problems import Problem
+from postroom.operate.events import audit
+from postroom.operate.health.problems import Problem
 from postroom.policy.checks import CheckState, Level
 from postroom.policy.report import ExecutorReport, Running, WorkerReport
 from postroom.runtime.extension import PlannedSchedule
@@ -70,7 +70,7 @@ def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Attem
 
 
 def found(monkeypatch: pytest.MonkeyPatch, *problems: Problem) -> None:
-    monkeypatch.setattr("postroom.operate.problems.ProblemFinder.find", lambda *_: list(problems))
+    monkeypatch.setattr("postroom.operate.health.problems.ProblemFinder.find", lambda *_: list(problems))
 
 
 def test_values_from_payloads_in_a_problem_need_the_permission(

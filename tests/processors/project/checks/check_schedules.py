@@ -17,8 +17,8 @@ from postroom import Queue, Tick, assign_queue, current_event, job, queue_json_p
 from postroom.django.checks import check_declarations
 from postroom.django.schedules.models import Schedule
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
-from postroom.operate.doctor import of_extensions
-from postroom.operate.problems import schedules
+from postroom.operate.health.doctor import of_extensions
+from postroom.operate.health.problems import schedules
 from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 

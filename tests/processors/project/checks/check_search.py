@@ -16,7 +16,7 @@ from postroom.brokers.segments import GapRow
 from postroom.history.attempt import Attempt, LogLine
 from postroom.history.store import store_of
 from postroom.matching import Value
-from postroom.operate.erase import erase
+from postroom.operate.events.erase import erase
 from postroom.processors.email.models import Unsubscribed
 from postroom.processors.push.models import SwitchedOff
 from postroom.processors.tasks.models import StoredResult

@@ -1,0 +1,1 @@
+"""Finds, shows and changes stored events, dead letters and flows."""

@@ -1,0 +1,146 @@
+"""Retries, cancels or drops exactly the events that a search has found.
+
+``select`` notes the fingerprint of each event, and ``apply`` changes only events that have one of them. So it leaves
+alone an event that has arrived since the preview, or that has had another attempt."""
+
+from collections import defaultdict
+from collections.abc import Collection
+from functools import partial
+from typing import Final
+
+from msgspec import Struct, structs
+
+from postroom.brokers.base import Broker, Browsed, EventState, SweepAction
+from postroom.extensions.results.results import results_beside
+from postroom.operate.queue_names import known
+from postroom.queues.queue import SIGNALS_SUFFIX
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+from . import dead, purge
+from .contents import kept_rows, mark
+from .search import Hit, Query, Result, flow_mark, search
+
+
+class Action(Struct, frozen=True):
+    """``states``: those that it applies to. ``done``: its past participle. ``effect``: a sentence for the preview."""
+
+    states: tuple[str, ...]
+    done: str
+    effect: str
+
+
+ACTIONS: Final = {
+    "retry": Action(
+        ("dead", "delayed"),
+        "retried",
+        "Dead letters are requeued, and events that wait for their next attempt run now.",
+    ),
+    "cancel": Action(
+        ("ready", "delayed", "flow"),
+        "cancelled",
+        "Events that have not started are deleted for good, and flows that have begun compensate their steps.",
+    ),
+    "drop": Action(("dead",), "dropped", "Dead letters are deleted for good."),
+}
+
+
+class Selection(Struct):
+    """What an action would change. ``marks`` has the fingerprints by queue, and ``result`` the first hits."""
+
+    marks: dict[str, set[bytes]]
+    result: Result
+
+    @property
+    def total(self) -> int:
+        return sum(map(len, self.marks.values()))
+
+
+def applies(action: str, hit: Hit, query: Query) -> bool:
+    """Returns whether the action applies to a hit. An event that was published with a delay is only retried by its
+    whole id, so that retrying a customer's events does not send next week's reminder today."""
+    planned = action == "retry" and hit.state == "delayed" and not hit.failed
+    return (
+        bool(hit.mark)
+        and hit.state in ACTIONS[action].states
+        and (not planned or hit.id in (query.event, query.text))
+    )
+
+
+def select(
+    broker: Broker,
+    action: str,
+    query: Query,
+    limit: int,
+    seconds: float,
+    most: int,
+    allowed: Collection[str] | None = None,
+) -> Selection:
+    """Searches as ``search`` does, and selects up to ``most`` events in the ``allowed`` queues, by default in all."""
+    marks: defaultdict[str, set[bytes]] = defaultdict(set)
+    total, too_many = 0, False
+
+    def keep(hit: Hit) -> bool:
+        nonlocal total, too_many
+        if not applies(action, hit, query) or (allowed is not None and hit.queue not in allowed):
+            return False
+        too_many = total >= most
+        if not too_many:
+            total += 1
+            marks[hit.queue].add(hit.mark)
+        return not too_many
+
+    # Flows stay in the query, because an event is also found by the checkpoints of its flow.
+    states = tuple(each for each in query.states if each == "flow" or each in ACTIONS[action].states)
+    result = search(broker, structs.replace(query, states=states), limit, seconds, keep)
+    if too_many:
+        result.gaps.append(f"More events match. An action takes {most:,} at a time, so repeat it for the others.")
+    return Selection(dict(marks), result)
+
+
+def apply(broker: Broker, action: str, queue: str, marks: Collection[bytes]) -> int:
+    """Applies the action to the events of a queue that have these fingerprints, and returns how many it has changed.
+    Raises BrokerError."""
+    change = {"retry": _retry, "cancel": _cancel, "drop": _drop}[action]
+    return change(broker, queue, marks)
+
+
+def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
+    chosen = partial(_is_marked, queue, marks)
+    number = dead.move(broker, [queue], chosen, SweepAction.REQUEUE, lambda _: None)
+    return number + (broker.make_due(queue, chosen) if number < len(marks) else 0)
+
+
+def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
+    """Cancels flows and their steps one by one, because they need more than the deletion of an event."""
+    has_flows, number = queue + SIGNALS_SUFFIX in known(broker), 0
+    if not has_flows:
+        number = broker.cancel_many(queue, lambda each: h.STEP not in each.headers and _is_marked(queue, marks, each))
+    rest = _waiting(broker, queue, marks, has_flows) if number < len(marks) else []
+    return number + sum(purge.cancel(broker, queue, event) is not False for event in rest)
+
+
+def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
+    return dead.move(broker, [queue], partial(_is_marked, queue, marks), SweepAction.DROP, lambda _: None)
+
+
+def _is_marked(queue: str, marks: Collection[bytes], message: Message) -> bool:
+    return mark(queue, message) in marks
+
+
+def _waiting(broker: Broker, queue: str, marks: Collection[bytes], has_flows: bool) -> list[str]:
+    """Returns the ids of the flows and the waiting events that have these fingerprints."""
+    ids: dict[str, None] = {}
+
+    def visit(event: Browsed) -> bool:
+        if _is_marked(queue, marks, event.message):
+            ids[event.message.id] = None
+        return len(ids) >= len(marks)
+
+    browse = partial(broker.browse, queue, visit=visit)
+    if has_flows and (stored := results_beside(broker, queue)):
+        ids |= dict.fromkeys(each.event for each in kept_rows(stored.table, queue) if flow_mark(each) in marks)
+    for state in (EventState.DELAYED, EventState.READY):
+        if len(ids) < len(marks):
+            browse(state)
+    return list(ids)

@@ -1,0 +1,239 @@
+"""Lists, shows, requeues and drops dead letters.
+
+A *chooser* selects letters. ``progress`` is called with the number of letters read so far.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from fnmatch import fnmatchcase
+from functools import partial
+from hashlib import sha256
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, MissingQueue, SweepAction
+from postroom.errors import BrokerError, PostroomError, WrongPayload
+from postroom.extensions.results.results import results_beside
+from postroom.matching import Value
+from postroom.operate.queue_names import known
+from postroom.policy.error_groups import signature
+from postroom.publish.publish import queue_json_publish
+from postroom.queues.dead_letter import Letter, letter
+from postroom.wire import headers as h
+from postroom.wire.codec import BadBody, parse
+from postroom.wire.message import Message
+
+from .contents import mark
+
+Chooser = Callable[[Message], bool]
+Progress = Callable[[int], None]
+
+MAX_COPIES: Final = 5
+"""Letters with the same id that are shown."""
+MAX_LISTED: Final = 100
+"""Letters of a group whose ids are kept."""
+PREVIEW_SIZE: Final = 300
+
+
+def everything(message: Message) -> bool:
+    return True
+
+
+def with_id(*ids: str) -> Chooser:
+    wanted = frozenset(ids)
+    return lambda message: message.id in wanted
+
+
+def with_error(text: str) -> Chooser:
+    """Chooses the letters whose reason or last error contains ``text``, in upper or lower case."""
+    wanted = text.casefold()
+
+    def choose(message: Message) -> bool:
+        errors = f"{h.text(message.headers, h.REASON)}\n{h.text(message.headers, h.LAST_ERROR)}"
+        return wanted in errors.casefold()
+
+    return choose
+
+
+def with_same_error(error: str) -> Chooser:
+    """Chooses the letters of the groups with this ``error``."""
+    return lambda message: error_of(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
+
+
+def with_name(pattern: str) -> Chooser:
+    """Chooses the letters with this name. ``*`` stands for any text."""
+    return lambda message: fnmatchcase(h.name_of(message.headers), pattern)
+
+
+def with_payload(text: str, whole: bool = False) -> Chooser:
+    """Chooses the letters whose payload, as JSON, contains ``text``, in upper or lower case. With ``whole``, and if
+    it is an email address, it must be a whole value."""
+    value = Value(text)
+    if whole or value.is_address:
+        return lambda message: value.in_json(message.body)
+    wanted = text.casefold()
+    return lambda message: wanted in message.body.decode(errors="replace").casefold()
+
+
+def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progress) -> dict[str, list[Message]]:
+    """The letters with these ids, by id: several if there are copies. The beginning of an id is enough if it is
+    unique.
+
+    Raises PostroomError if a beginning fits no letter, or several."""
+    found: dict[str, dict[str, list[Message]]] = {beginning: {} for beginning in beginnings}
+
+    def look(_: str, message: Message) -> None:
+        for beginning, by_id in found.items():
+            # Two ids are enough to know that the beginning is not unique. A complete id always counts.
+            if message.id == beginning or (
+                message.id.startswith(beginning) and (len(by_id) < 2 or message.id in by_id)
+            ):
+                copies = by_id.setdefault(message.id, [])
+                if len(copies) < MAX_COPIES:
+                    copies.append(message)
+
+    sweep(broker, [queue], look, progress)
+    letters = {}
+    for beginning, by_id in found.items():
+        if not by_id:
+            raise PostroomError(
+                f"queue {queue!r} has no dead letter whose id begins with {beginning!r}; "
+                f"see: postroom dead list {queue}"
+            )
+        if beginning not in by_id and len(by_id) > 1:
+            raise PostroomError(
+                f"several dead letters of queue {queue!r} begin with {beginning!r}, "
+                f"{' and '.join(sorted(by_id))} among them: give more of the id"
+            )
+        id = beginning if beginning in by_id else next(iter(by_id))
+        letters[id] = by_id[id]
+    return letters
+
+
+def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Progress) -> tuple[list[Letter], int]:
+    """Returns the latest ``limit`` of the chosen letters, oldest first, and the number of all chosen letters."""
+    letters: deque[Letter] = deque(maxlen=limit)
+    count = 0
+
+    def look(_: str, message: Message) -> None:
+        nonlocal count
+        if choose(message):
+            count += 1
+            letters.append(letter(message, message.headers))
+
+    sweep(broker, [queue], look, progress)
+    return list(letters), count
+
+
+class Group(Struct):
+    """Letters of one queue with the same name and error. ``error``: its id. ``latest``: the letter that died last.
+    ``died``: the latest 100, oldest first, each as its id, when it died, and the beginning of its payload."""
+
+    queue: str
+    error: str
+    count: int
+    latest: Letter
+    died: deque[tuple[str, float | None, bytes]]
+
+
+def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress) -> list[Group]:
+    """Groups the chosen letters of these queues by name and error. Of each queue, the group with the latest letter
+    is the last."""
+    found: dict[tuple[str, str], Group] = {}
+
+    def look(queue: str, message: Message) -> None:
+        if choose(message):
+            latest = letter(message, message.headers)
+            key = queue, error_of(latest.reason, latest.name)
+            group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MAX_LISTED))
+            found[key] = group
+            group.count += 1
+            group.latest = latest
+            group.died.append((latest.id, latest.died, message.body[:PREVIEW_SIZE]))
+
+    sweep(broker, queues, look, progress)
+    return list(found.values())
+
+
+def pinned(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress) -> tuple[Chooser, int]:
+    """Returns a chooser of exactly the letters that ``choose`` selects now, and their number. Raises BrokerError."""
+    marks: Counter[bytes] = Counter()
+
+    def look(_: str, message: Message) -> None:
+        if choose(message):
+            marks[mark("", message)] += 1
+
+    sweep(broker, queues, look, progress)
+    return lambda message: mark("", message) in marks and choose(message), marks.total()
+
+
+def queues_with_letters(broker: Broker) -> list[str]:
+    """Returns the queues that have dead letters. Raises PostroomError if no queue is known."""
+    names = known(broker)
+    if not names:
+        raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
+    queues = []
+    for queue, figures in broker.all_figures(names).items():
+        if isinstance(figures, BrokerError):
+            if not isinstance(figures, MissingQueue):
+                raise figures
+        elif figures.dead:
+            queues.append(queue)
+    return queues
+
+
+def error_of(reason: str, name: str = "") -> str:
+    """Returns the id by which errors are grouped. ``error_groups.signature`` says which are the same."""
+    return sha256((name + signature(reason)).encode(errors="replace")).hexdigest()[:16]
+
+
+def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
+    """Publishes a dead letter's event with another payload, as JSON, and drops the letter when that is confirmed.
+    Returns the id of the new event.
+
+    Raises WrongPayload if the payload does not fit the queue, UnknownQueue, NotPublished and PublishUnknown. Then the
+    letter stays."""
+    try:
+        data = parse(payload.encode())
+    except BadBody as error:
+        raise WrongPayload(f"this is not JSON: {error}") from error
+    own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
+    name = h.name_of(letter.headers) or None
+    event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), name=name, headers=own, outbox=False)
+    move(broker, [queue], with_id(letter.id), SweepAction.DROP, lambda _: None)
+    return event
+
+
+def move(broker: Broker, queues: Iterable[str], choose: Chooser, action: SweepAction, progress: Progress) -> int:
+    """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
+    return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress)[action]
+
+
+def sweep(
+    broker: Broker, queues: Iterable[str], judge: Callable[[str, Message], SweepAction | None], progress: Progress
+) -> Counter[SweepAction]:
+    """Calls ``judge`` with each queue and letter, and does what it returns; None keeps the letter. Returns how many
+    letters got each action. Raises BrokerError."""
+    counts: Counter[SweepAction] = Counter()
+    seen = 0
+
+    def judged(queue: str, dropped: list[str] | None, message: Message) -> SweepAction:
+        nonlocal seen
+        seen += 1
+        if seen % 100 == 0:
+            progress(seen)
+        action = judge(queue, message) or SweepAction.KEEP
+        if action is SweepAction.DROP and dropped is not None:
+            dropped.append(message.id)
+        return action
+
+    for queue in queues:
+        stored = results_beside(broker, queue)
+        flows = stored is not None and stored.has_any()
+        dropped: list[str] = []
+
+        counts.update(broker.sweep_dead(queue, partial(judged, queue, dropped if flows else None)))
+        if stored is not None:
+            stored.forget_dead(dropped)
+    return counts

@@ -1,0 +1,216 @@
+"""Lists flows with what they wait for, and rewinds them."""
+
+import time
+from collections.abc import Sequence
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, SweepAction
+from postroom.errors import PostroomError, did_you_mean
+from postroom.extensions.flows.history import ONCE
+from postroom.extensions.flows.machine import Action, Rewind, template
+from postroom.extensions.flows.messages import TIMER_PREFIX, Timer
+from postroom.extensions.flows.record import NOTIFIED, begun_in, stored_in, taken_in
+from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.results import results
+from postroom.extensions.results.results import Results, Row, results_of
+from postroom.extensions.results.states import FlowState
+from postroom.operate.formatting import first_line, moment
+from postroom.printable import safe
+from postroom.publish.publish import refuse_on_a_loop
+from postroom.queues import registry
+from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.runtime import runtime
+from postroom.wire.message import Message, new_id
+
+StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
+STATES: Final[dict[FlowState, StateName]] = {
+    FlowState.DEAD: "dead",
+    FlowState.WAITING: "waiting",
+    FlowState.RUNNING: "running",
+    FlowState.SLEEPING: "sleeping",
+    FlowState.DONE: "done",
+    FlowState.CANCELLED: "cancelled",
+}
+"""The name of each state, in the order in which flows are listed."""
+NOT_ENDED: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping")
+REWINDABLE: Final[Sequence[StateName]] = ("dead", "waiting", "sleeping")
+
+CANCELLING: Final = "cancelled, and has yet to compensate"
+RESUMING: Final = "about to continue"
+
+
+class Flow(Struct):
+    """A flow. If it is ``running``, it has an event, which is ready, in hand, or waits for its next attempt.
+
+    ``since``: when it came into this state, in seconds since the epoch; None if it has done no step. ``step``: the
+    step that it waits for or, if it is running, the latest one. ``notification``: the notification that it waits for.
+    ``notifications``: all that it waits for. ``until``: the end of its sleep, or the deadline of its wait. ``error``:
+    why it is dead. ``cancelling``: it was cancelled, and has yet to compensate. ``turn``: how often it has
+    restarted.
+
+    A flow that was just restarted, rewound or cancelled is ``waiting`` or ``sleeping`` until a worker takes it, and
+    has no ``step``, ``notification`` or ``until``."""
+
+    queue: str
+    id: str
+    state: StateName
+    since: float | None
+    step: str = ""
+    notification: str = ""
+    until: float | None = None
+    error: str = ""
+    notifications: list[str] = []
+    cancelling: bool = False
+    turn: int = 0
+
+    @property
+    def age(self) -> float | None:
+        """For how many seconds it has been in this state."""
+        return None if self.since is None else time.time() - self.since
+
+
+def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 100) -> list[Flow]:
+    """Returns up to ``limit`` flows of a queue, starting with the one that has been in its state for longest.
+
+    ``state`` is ``dead``, ``waiting``, ``running``, ``sleeping``, ``done`` or ``cancelled``, and by default any of
+    the first four. Raises UnknownQueue, BrokerError, and PostroomError on a running event loop."""
+    refuse_on_a_loop("list_flows", "asyncio.to_thread(list_flows, …)")
+    if state is not None and state not in STATES.values():
+        raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
+    found = latest(runtime.broker(), registry.queue(queue).name, limit, NOT_ENDED if state is None else [state])
+    return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
+
+
+def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
+    """Runs a dead, waiting or sleeping flow again from ``step``, whose name is as ``postroom flows`` shows it. That
+    step and all later ones lose their checkpoints and get new idempotency keys, so their effects happen again.
+    A wait among them waits for a new notification.
+
+    Raises PostroomError if the flow is running, has ended or has no such step, and on a running event loop."""
+    refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
+    rewind(runtime.broker(), registry.queue(queue).name, flow_id, step)
+
+
+def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
+    """Does what ``rewind_flow`` does, on this broker. With ``since``, it refuses a flow whose ``Flow.since`` has
+    changed, so that a repeated request does not repeat the steps once more."""
+    store, refusal = FlowStore(queue, broker), f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
+    stored = store.load(flow_id)
+    if stored is None or STATES[stored.state] not in REWINDABLE:
+        state = "unknown" if stored is None else STATES[stored.state]
+        raise PostroomError(f"{refusal}: it is {state}, and must be dead, waiting or sleeping")
+    has_gone_on = PostroomError(f"{refusal}: it has gone on meanwhile, so look where it is now")
+    if since is not None and since != stored.version:
+        raise has_gone_on
+    found = store.results.steps_of(flow_id)
+    begun = [each for row in found if (each := begun_in(row, stored.record.instance))]
+    rows = [*begun, *(row for row in found if not row.item and row.step[0] != ONCE)]
+    times = {row.step: row.at for row in rows if stored.record.is_current(row.step)}
+    if step not in times:
+        raise PostroomError(f"{refusal}: it has no checkpoint of a step {step!r}{did_you_mean(step, list(times))}")
+    # An earlier version has stored the event only while the flow waited.
+    letter = None if stored.record.event else broker.dead_letter(queue, flow_id)
+    event = stored.record.event or (letter and template(letter))
+    if event is None:
+        raise PostroomError(f"{refusal} before it has woken, because an earlier version has put it to sleep")
+    steps = [name for name, at in times.items() if at >= times[step]]
+    taken = [(took.name, took.item) for row in rows if row.at >= times[step] and (took := taken_in(row))]
+    after, action = store.apply(flow_id, stored, Rewind(stored.record.lease, steps, taken, new_id(), queue, event))
+    if after is None or action is not Action.ARM:
+        raise has_gone_on
+    for row in rows:
+        if stored.record.suspension.items and row.step == stored.record.suspension.operation:
+            store.abandon(flow_id, row.step, row.source)
+    store.arm(flow_id, after)
+    if stored.state is FlowState.DEAD:
+        broker.sweep_dead(queue, lambda letter: SweepAction.DROP if letter.id == flow_id else SweepAction.KEEP)
+
+
+def counts(
+    broker: Broker, queues: Sequence[str], states: Sequence[StateName] = NOT_ENDED
+) -> dict[str, dict[StateName, int]]:
+    """Counts the flows of these queues in these states, omitting queues without any. Like the functions below, raises
+    Unsupported if flows cannot run on this broker."""
+    chosen = [state for state, name in STATES.items() if name in states]
+    found = results.counts(results_of(broker, "").table, queues, chosen)
+    return {
+        queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
+    }
+
+
+def signalled_by(queue: str) -> str:
+    """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
+    return queue.removesuffix(SIGNALS_SUFFIX) if queue.endswith(SIGNALS_SUFFIX) else ""
+
+
+def timed_flow(queue: str, message: Message) -> str:
+    """Returns the id of the flow whose wait this event ends. Empty if the event is no such timer."""
+    if not signalled_by(queue) or not message.id.startswith(TIMER_PREFIX):
+        return ""
+    try:
+        return msgspec.json.decode(message.body, type=Timer).flow
+    except msgspec.DecodeError:
+        return ""
+
+
+def latest(broker: Broker, queue: str, most: int, states: Sequence[StateName] = NOT_ENDED) -> list[Flow]:
+    """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
+    stored = results_of(broker, queue)
+    return [
+        _flow(stored, queue, event, row)
+        for state, name in STATES.items()
+        if name in states
+        for event, row in stored.flows(state, most)
+    ]
+
+
+def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
+    record = stored_in(row).record
+    flow = Flow(queue, event, STATES[FlowState(row.state)], row.at)
+    flow.cancelling, flow.turn = bool(record.cancellation), record.turn
+    if row.state == FlowState.RUNNING:
+        flow.step = "".join(filter(record.is_current, (last.step for last in stored.latest_steps(event, 1, 0))))
+    elif row.state == FlowState.DEAD:
+        flow.error = record.reason
+    elif not record.can_resume:
+        flow.until = record.suspension.until
+        if record.step.startswith(NOTIFIED):
+            flow.notification = record.step.removeprefix(NOTIFIED)
+            flow.notifications = list(record.suspension.notifications) or [flow.notification]
+        elif row.state == FlowState.WAITING:
+            flow.step = record.step
+    return flow
+
+
+def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
+    """Returns the flow with this id, or the only unfinished one whose id begins like this. None if there is none, or
+    if it has done no step. Raises PostroomError if there are several."""
+    stored = results_of(broker, queue)
+    row = stored.one(beginning)
+    if row is not None:
+        return _flow(stored, queue, beginning, row)
+    ids = stored.beginning_with(beginning, 2)
+    if len(ids) > 1:
+        those = f"{safe(ids[0])} and {safe(ids[1])} among them"
+        raise PostroomError(f"several flows of {queue!r} begin with {beginning!r}, {those}: give more of the id")
+    return find(broker, queue, ids[0]) if ids else None
+
+
+def summary(flow: Flow) -> str:
+    """Describes a flow in a list: ``what``, and whether it is cancelled."""
+    return "; ".join(filter(None, (CANCELLING if flow.cancelling else "", what(flow))))
+
+
+def what(flow: Flow) -> str:
+    """Describes what the flow waits for, how far it is, or why it is dead."""
+    if flow.notification:
+        deadline = "" if flow.until is None else f", until {moment(flow.until)}"
+        return f"notification {' or '.join(map(safe, flow.notifications))}{deadline}"
+    if flow.until is not None:
+        return f"until {moment(flow.until)}"
+    if flow.step:
+        return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
+    return RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)

@@ -1,0 +1,100 @@
+"""Moves events to another broker, after an application has changed its broker."""
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.errors import PostroomError
+from postroom.extensions.results.outcomes import kept_for
+from postroom.extensions.results.results import results_beside, results_of
+from postroom.operate.queue_names import known
+from postroom.queues import registry
+from postroom.wire.headers import REPLY_TO, unasked
+from postroom.wire.message import Message
+
+JUST_ENDED: Final = 2.0
+"""Seconds in which a broker may still count a consumer that has just ended."""
+
+
+class Moved(Struct):
+    """How many events and dead letters of a queue were moved, and of how many events the steps and results."""
+
+    queue: str
+    events: int = 0
+    letters: int = 0
+    results: int = 0
+
+
+def move(
+    old: Broker, new: Broker, queues: list[str], timeout: float, progress: Callable[[int], None]
+) -> Iterator[Moved]:
+    """Moves waiting events, delayed events and dead letters of ``queues``, or of all known queues, with what flows
+    remember and what events have returned. Yields the result for each queue. Ids, headers and attempts stay.
+
+    An event is deleted from ``old`` after ``new`` has confirmed it. You can interrupt this and run it again: then up
+    to 500 events may be in ``new`` twice, with the same id. ``timeout``: seconds for each publish. ``progress`` gets
+    the number of events moved so far. Raises PostroomError if a queue of ``old`` still has consumers.
+    """
+    names = queues or known(old)
+    if not names:
+        raise PostroomError(f"{old.url} cannot list its queues: name them, or the application with --app")
+    with_keys = {queue.name for queue in registry.queues() if queue.has_keys}
+    total = 0
+    for name in names:
+        try:
+            figures = old.figures(name)
+        except MissingQueue:
+            continue
+        _wait_for_consumers(old, name, figures)
+        moved = Moved(name, results=_move_results(old, new, name))
+
+        def receive(messages: list[Message], delay: float, dead: bool, moved: Moved = moved) -> None:
+            nonlocal total
+            for each in messages:
+                if REPLY_TO in each.headers:  # a reply cannot pass through another broker
+                    each.headers = unasked(each.headers)
+            if dead:
+                new.add_dead(moved.queue, messages)
+                moved.letters += len(messages)
+            else:
+                new.publish(moved.queue, messages, delay, timeout)
+                moved.events += len(messages)
+            total += len(messages)
+            progress(total)
+
+        new.declare(name, name in with_keys)
+        if figures.paused:
+            new.pause(name)
+        old.move_out(name, receive)
+        if _wait_for_consumers(old, name, old.figures(name)).ready:  # a reader may have hidden them
+            old.move_out(name, receive)
+        yield moved
+
+
+def _wait_for_consumers(old: Broker, queue: str, figures: Figures) -> Figures:
+    """Returns the figures of a queue once it has no consumers. Raises PostroomError if they stay."""
+    until = time.monotonic() + JUST_ENDED
+    while figures.consumers and time.monotonic() < until:
+        time.sleep(0.1)
+        figures = old.figures(queue)
+    if figures.consumers:
+        raise PostroomError(f"workers still consume {queue!r} from {old.url}: stop them, then run this again")
+    return figures
+
+
+def _move_results(old: Broker, new: Broker, queue: str) -> int:
+    """Moves a queue's results, and returns for how many events. They go first, or a flow would start over."""
+    if old.results is None and (new.results is None or not kept_for(queue)):
+        return 0  # they stay in the application's database, or it may have no table for them
+    stored = results_beside(old, queue)
+    if stored is None or not stored.has_any():
+        return 0
+    number = 0
+    for event in stored.copy_to(results_of(new, queue)):
+        number += 1
+        if old.results is not None:  # the application's database also says what run.once has done
+            stored.forget(event)
+    return number

@@ -1,0 +1,528 @@
+"""One search over the ready, delayed, running, finished and dead events and the flows of all queues."""
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import partial
+from itertools import product
+from typing import Any, Final
+
+from msgspec import Struct, field
+
+from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
+from postroom.errors import PostroomError
+from postroom.extensions.results.results import results_beside
+from postroom.extensions.results.states import FlowState
+from postroom.history.attempt import Attempt
+from postroom.history.store import store_of
+from postroom.matching import Value
+from postroom.operate.formatting import counted, moment
+from postroom.operate.queue_names import known
+from postroom.queues import registry
+from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.relay.sources import sources
+from postroom.wire import headers as h
+from postroom.wire.message import Headers, Message, created
+
+from . import flows
+from .contents import Kept, in_attempt, in_kept, in_message, kept_rows, mark
+from .outbox import look
+
+STATES: Final = ("ready", "delayed", "running", "finished", "dead", "flow")
+OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped", "interrupted")
+MIN_PREFIX_LENGTH: Final = 6
+"""A shorter text is not taken for the beginning of an id."""
+MIN_READ: Final = 500
+"""How many events of a place are read even if that takes more than its share of the time."""
+MAX_DELAYED: Final = 20_000
+"""RabbitMQ's delayed events are searched only if all queues together have no more than this."""
+RECENT: Final = 2000
+"""How many of the latest attempts are read to find what the history has no index for."""
+MAX_GAPS: Final = 4
+REPORT_TIMEOUT: Final = 0.4
+"""Seconds in which consumers must say which events they run."""
+
+
+class Query(Struct, frozen=True):
+    """What to find. An empty field allows everything.
+
+    ``text`` is an id or its beginning, or a value as ``matching.Value`` finds it with ``words``. ``event`` is a whole
+    id, and ``parent`` that of the publishing event. ``name`` may contain ``*``. ``outcome`` and ``release`` select
+    among finished attempts, and ``before`` is the ``cursor`` of their previous page. In a queue that is not
+    ``readable``, the text is only compared with ids and names, so that a search reveals nothing about its payloads.
+    """
+
+    text: str = ""
+    queue: str = ""
+    states: tuple[str, ...] = STATES
+    name: str = ""
+    outcome: str = ""
+    event: str = ""
+    parent: str = ""
+    release: str = ""
+    before: str = ""
+    readable: Callable[[str], bool] = lambda queue: True
+    any_prefix: bool = False
+    """Whether a text of any length counts as the beginning of an id."""
+
+
+class Hit(Struct):
+    """An event that was found. ``state`` is one of ``STATES``, and ``detail`` is a finished attempt's outcome or a
+    flow's state. ``at`` is when it was published, is due, ended or was buried, in seconds since the epoch. ``body``
+    is None if the payload is not known. ``mark`` is its fingerprint, or empty if no action applies to it."""
+
+    queue: str
+    id: str
+    state: str
+    at: float | None
+    name: str = ""
+    attempt: int = 1
+    error: str = ""
+    body: bytes | None = None
+    detail: str = ""
+    fields: dict[str, str] = {}
+    seconds: float | None = None
+    host: str = ""
+    published: float | None = None
+    headers: Headers = {}
+    mark: bytes = b""
+    timer_of: str = ""
+    """The id of the flow whose wait this event ends, if it is a timer."""
+    failed: bool = False
+    """Whether a delayed event has failed or was postponed. Otherwise it was published with a delay."""
+
+    @property
+    def label(self) -> str:
+        """Its state for people."""
+        return f"flow {self.detail}" if self.state == "flow" else self.detail or self.state
+
+    @property
+    def time_label(self) -> str:
+        """The word that says what ``at`` is."""
+        words = {"ready": "published", "delayed": "due", "finished": "ended", "dead": "buried"}
+        return words.get(self.state, "started" if self.state == "running" else "changed")
+
+
+class Result(Struct):
+    """``hits`` has the first hits of each state, and ``counts`` how many were found. ``more`` has the states with
+    more hits than were counted. ``gaps`` has a sentence for each part that was not searched: while there is one, the
+    absence of a hit proves nothing. ``timed_out``: more time would close a gap."""
+
+    hits: list[Hit] = []
+    counts: Counter[str] = field(default_factory=Counter)
+    more: set[str] = set()
+    gaps: list[str] = []
+    timed_out: bool = False
+    cursor: str = ""
+
+
+def search(
+    broker: Broker, query: Query, limit: int, seconds: float, keep: Callable[[Hit], bool] | None = None
+) -> Result:
+    """Searches for about ``seconds`` at most, and returns up to ``limit`` hits of each state. ``keep`` is called with
+    every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
+    until, names = time.monotonic() + seconds, known(broker)
+    queues = [query.queue] if query.queue else names
+    run = _Search(broker, query, queues, limit, until, keep)
+    if not queues and not broker.sees_inside:
+        run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
+    of_flows = [queue for queue in queues if queue + SIGNALS_SUFFIX in names]
+    if "flow" in query.states and not query.parent:
+        run.flows(of_flows)
+    if not {"ready", "delayed", "running", "dead"}.isdisjoint(query.states):
+        run.queues()
+    run.add_flows_without_event()
+    if "finished" in query.states:  # last, because an event may finish during the search
+        run.finished(of_flows)
+    if query.text and (hidden := [queue for queue in queues if not query.readable(queue)]):
+        which = _listed(hidden)
+        run.result.gaps.append(f"You may not see the payloads of {which}, so only ids and names were searched there.")
+    if query.text and "ready" in query.states and not (query.any_prefix or run.result.counts.total()):
+        run.result.gaps += outbox_gaps(query.queue)
+    run.result.hits.sort(key=_place)
+    return run.result
+
+
+def outbox_gaps(queue: str = "") -> list[str]:
+    """Returns a sentence for each outbox that holds events of this queue, or of any, or that cannot be read."""
+    gaps = []
+    for outbox in look(sources()):
+        waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
+        if waiting:
+            gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting)}.")
+        elif outbox.error and not outbox.make:
+            gaps.append(f"Events may wait in the outbox of {outbox.name}, which cannot be read.")
+    return gaps
+
+
+def _place(hit: Hit) -> tuple[int, float]:
+    """Sorts by state. Waiting events are in the order in which they run, and ended ones newest first."""
+    order = ("dead", "running", "flow", "ready", "delayed", "finished").index(hit.state)
+    return order, (hit.at or 0.0) * (-1 if hit.state in ("dead", "finished") else 1)
+
+
+class _Search:
+    def __init__(
+        self,
+        broker: Broker,
+        query: Query,
+        queues: list[str],
+        limit: int,
+        until: float,
+        keep: Callable[[Hit], bool] | None,
+    ) -> None:
+        self.result = Result()
+        self._broker = broker
+        self._query = query
+        self._queues = queues
+        self._limit = limit
+        self._until = until
+        self._keep = keep
+        self._value = Value(query.text, words=True)
+        self._prefixes = {text for text in (query.text.strip(), self._value.text) if len(text) >= MIN_PREFIX_LENGTH}
+        self._is_list = not (query.text or query.name or query.event or query.parent or keep)
+        self._flows: dict[tuple[str, str], Kept] = {}  # those that match, and that have no hit yet
+        self._live: set[tuple[str, str]] = set()  # the listed events and flows that have not ended
+
+    def flows(self, queues: list[str]) -> None:
+        """Finds the flows whose id, payload or checkpoints match. They get up to a third of the time."""
+        until = time.monotonic() + (self._until - time.monotonic()) / 3
+        for queue in queues:
+            try:
+                self._flows_of(queue, until)
+            except PostroomError as error:
+                self.result.gaps.append(f"The flows of {queue} were not searched: {error}")
+
+    def _flows_of(self, queue: str, until: float) -> None:
+        stored, query = results_beside(self._broker, queue), self._query
+        if stored is None:
+            raise PostroomError("they are in the application's database, so name it with --app MODULE.")
+        # An id is found at once, however many flows there are.
+        if (wanted := query.event or query.text) and (row := stored.one(wanted)):
+            self._flows[queue, wanted] = Kept(queue, wanted, row)
+        own, readable = None, query.readable(queue)
+        for number, kept in enumerate(() if query.event else kept_rows(stored.table, queue)):
+            own = own if kept.row.step else kept
+            if own is None or own.event != kept.event:
+                continue
+            if (self._is_named(kept.event, "") if query.text else own.is_unfinished_flow) or (
+                query.text and readable and in_kept(self._value, kept)
+            ):
+                self._flows[queue, own.event] = own
+            if number >= MIN_READ and time.monotonic() > until:
+                self._cut(f"Only some of the flows of {queue} were searched.", "flow")
+                return
+
+    def add_flows_without_event(self) -> None:
+        for kept in self._flows.values():
+            event = kept.message or Message(kept.event, b"", {}, 0.0)
+            if self._has_name(name := h.name_of(event.headers)):
+                state = flows.STATES.get(FlowState(kept.row.state), "")
+                hit = Hit(kept.queue, kept.event, "flow", kept.row.at, name, body=event.body or None, detail=state)
+                hit.mark = flow_mark(kept)
+                self._add(hit)
+
+    def queues(self) -> None:
+        """Reads the small places first, so that a large one takes only the time that is left."""
+        wanted, places, consumers = self._query.states, [], {}
+        delayed = 0 if self._broker.sees_inside or "delayed" not in wanted else self._broker.delayed()
+        if not self._broker.sees_inside and len(wanted) > 2 and (self._query.parent or self._is_list):
+            # Nobody has asked for these, and to read them would hold up the consumers.
+            wanted, delayed = ("running", "dead"), 0
+            self.result.gaps.append("RabbitMQ's ready and delayed events are only read if you search for them.")
+        if delayed > MAX_DELAYED:
+            self.result.gaps.append(f"The {counted(delayed, 'delayed event')} in RabbitMQ are too many to search.")
+            delayed = 0
+        for queue, its in self._broker.all_figures(self._queues).items():
+            if not isinstance(its, Figures):
+                if not isinstance(its, MissingQueue):
+                    self.result.gaps.append(f"The queue {queue} was not searched: {its}")
+                continue
+            consumers[queue] = its.consumers
+            places += [(size, queue, state) for state, size in self._sizes(its, delayed).items() if size]
+        held: dict[tuple[str, str], Hit] = {}
+        for number, (size, queue, state) in enumerate(sorted(places)):
+            try:
+                self._browse(queue, state, size, len(places) - number, held)
+            except PostroomError as error:
+                self.result.gaps.append(f"The {state} events of {queue} were not searched: {error}")
+        self._in_hand(held, consumers)
+
+    def _sizes(self, figures: Figures, all_delayed: int) -> dict[EventState, int]:
+        """Returns how many events each wanted place of a queue has. Events in hand are read with the ready ones.
+        ``all_delayed`` stands in for the delayed events on RabbitMQ, which counts only those of all queues."""
+        wanted, sizes = self._query.states, {}
+        in_hand = (figures.in_hand or 0) if self._broker.sees_inside else 0
+        if "ready" in wanted:
+            sizes[EventState.READY] = figures.ready + in_hand
+        elif "running" in wanted:
+            sizes[EventState.READY] = in_hand
+        if "delayed" in wanted:
+            sizes[EventState.DELAYED] = all_delayed if figures.delayed is None else figures.delayed
+        if "dead" in wanted:
+            sizes[EventState.DEAD] = figures.dead
+        return sizes
+
+    def _browse(
+        self, queue: str, state: EventState, size: int, places: int, held: dict[tuple[str, str], Hit]
+    ) -> None:
+        """Searches one place, which has about ``size`` events. ``places`` of them share the remaining time."""
+        now, read, wanted = time.monotonic(), 0, str(state) in self._query.states
+        until, ended = now + (self._until - now) / places, ""
+        matches = partial(self._matches, queue, self._query.readable(queue))
+
+        def visit(event: Browsed) -> bool:
+            nonlocal read, ended
+            read += wanted or event.state is EventState.IN_HAND
+            if event.state is EventState.IN_HAND:
+                if matches(event.message):
+                    held[queue, event.message.id] = hit_of(queue, event)
+            elif wanted and matches(event.message):
+                self._add(hit_of(queue, event))
+            if not wanted and read >= size:  # all that are in hand
+                return True
+            if self._is_list and read >= max(self._limit, MIN_READ):
+                ended = "full"
+            elif (read >= MIN_READ or not wanted) and time.monotonic() > until:
+                ended = "late"
+            return bool(ended)
+
+        if now < self._until:
+            self._broker.browse(queue, state, visit)
+        else:
+            ended = "late"
+        of_all = (
+            f"of the {size:,} {state} events of {queue}" if self._broker.sees_inside else f"{state} events of {queue}"
+        )
+        if ended == "full":
+            self.result.more.add(str(state))
+        elif ended:
+            self._cut(f"Only the first {read:,} {of_all} were searched.", str(state))
+        elif state is EventState.READY and not self._broker.sees_inside and read < size:
+            self.result.more.add("ready")
+            self.result.gaps.append(
+                f"Only {read:,} of the {size:,} ready events of {queue} were searched, because RabbitMQ shows only "
+                f"the first {MAX_PEEKED:,}, and none that has a key."
+            )
+
+    def _in_hand(self, held: dict[tuple[str, str], Hit], consumers: dict[str, int]) -> None:
+        """Asks the consumers which of the events in hand run. The others are prefetched, and count as ready."""
+        sees = self._broker.sees_inside
+        if not (held or (not sees and "running" in self._query.states)):
+            return
+        holding = {queue for queue, _ in held}
+        asked = {queue: number for queue, number in consumers.items() if (queue in holding if sees else number)}
+        try:
+            reports = self._broker.reports(asked, REPORT_TIMEOUT)
+        except PostroomError as error:
+            reports = []
+            self.result.gaps.append(f"The consumers could not be asked: {error}")
+        running = {(report.queue, each.event): (each, report) for report in reports for each in report.running}
+        answers = Counter(report.queue for report in reports)
+        for (queue, event), (each, _) in running.items() if not sees else ():
+            if self._matches(queue, False, Message(event, b"", {h.NAME: each.name}, 0.0)):
+                held[queue, event] = Hit(queue, event, "running", None, each.name)
+        for key, hit in held.items():
+            if key in running:
+                each, report = running[key]
+                hit.at, hit.host, hit.mark = time.time() - each.seconds, report.consumer, b""
+            elif answers[hit.queue] >= max(1, asked.get(hit.queue, 0)):
+                hit.state, hit.detail = "ready", "in hand"
+            if hit.state in self._query.states:
+                self._add(hit)
+        if not sees and asked and not self._is_list:
+            self.result.gaps.append(
+                "RabbitMQ does not show the events that consumers hold. Running ones were searched by id and "
+                "name only."
+            )
+
+    def finished(self, of_flows: list[str]) -> None:
+        """Finds attempts by the history's indexes, and by reading its latest records. ``of_flows`` are the queues
+        whose worker is a flow."""
+        query = self._query
+        try:
+            if query.text:
+                recent = self._attempts(limit=RECENT)
+                by_id = [each for id in {query.text, self._value.text} for each in self._attempts(id=id)]
+                found = [*by_id, *filter(self._in_attempt, recent), *self._by_field()]
+                self._note_what_is_indexed(has_older=len(recent) >= RECENT)
+            elif query.release or "*" in query.name:
+                found = self._without_index()
+            else:
+                found = self._attempts(id=query.event or None)
+            queues = [query.queue] if query.queue else None
+            self.result.gaps += history_gaps(self._broker, queues, created(query.event or query.parent or query.text))
+        except PostroomError as error:
+            self.result.gaps.append(f"Finished events were not searched: {error}")
+            return
+        found = [each for _, each in sorted({each.cursor: each for each in found}.items(), reverse=True)]
+        found = list(filter(self._is_wanted, found))
+        if len(found) > self._limit:
+            self.result.more.add("finished")
+            self.result.cursor = found[self._limit - 1].cursor
+        listed = set(self._live)
+        succeeded: set[tuple[str, str]] = set()
+        for attempt in found[: self._limit]:
+            key = attempt.queue, attempt.id
+            # Beside other states, an event has one line, which says how it stands now. But a duplicate must not hide
+            # that the work was done. A flow is also consumed whenever it begins to wait, which is no success.
+            is_success = attempt.outcome == "consumed" and attempt.queue not in of_flows
+            if len(query.states) == 1 or key not in (succeeded if is_success else listed):
+                self._add(finished_hit(attempt))
+            listed.add(key)
+            if is_success:
+                succeeded.add(key)
+
+    def _attempts(self, **filters: Any) -> list[Attempt]:
+        """Calls ``HistoryStore.find`` with the query's filters and these. A buried attempt has failed too."""
+        query = self._query
+        filters = {
+            "queues": [query.queue] if query.queue else None,
+            "name": None if "*" in query.name else query.name or None,
+            "parent": query.parent or None,
+            "before": query.before or None,
+            "limit": self._limit + 1,
+            **filters,
+        }
+        outcomes = ("failed", "buried") if query.outcome == "failed" else (query.outcome or None,)
+        found = [each for outcome in outcomes for each in store_of(self._broker).find(outcome=outcome, **filters)]
+        return sorted(found, key=lambda each: each.cursor, reverse=True)[: filters["limit"]]
+
+    def _without_index(self) -> list[Attempt]:
+        """Reads the history backwards, until it has enough attempts or the time is up."""
+        found: list[Attempt] = []
+        before = self._query.before or None
+        while len(page := self._attempts(before=before, limit=RECENT)):
+            found += filter(self._is_wanted, page)
+            before = page[-1].cursor
+            if len(page) < RECENT or len(found) > self._limit:
+                break
+            if time.monotonic() > self._until:
+                self._cut(f"Attempts before {moment(page[-1].ended)} were not searched.", "finished")
+                self.result.cursor = before
+                break
+        return found
+
+    def _is_wanted(self, attempt: Attempt) -> bool:
+        return self._has_name(attempt.name) and self._query.release in ("", attempt.release)
+
+    def _by_field(self) -> list[Attempt]:
+        value, query = self._value, self._query
+        readable = [queue for queue in self._queues if query.readable(queue)]
+        only = {"queues": readable} if len(readable) < len(self._queues) else {}
+        declared = {path for queue in registry.queues() for path in queue.search_by}
+        paths: list[str | None] = [path for path in declared if value.path and value.in_field(path, value.plain)]
+        paths = paths or [value.text.partition("=")[0].strip() if value.path else None]
+        lookups = product(paths, value.spellings)
+        found = [each for path, text in lookups for each in self._attempts(value=text, field=path, **only)]
+        return [each for each in found if query.readable(each.queue)]
+
+    def _in_attempt(self, attempt: Attempt) -> bool:
+        return self._is_named(attempt.id, attempt.name) or (
+            self._query.readable(attempt.queue) and in_attempt(self._value, attempt)
+        )
+
+    def _note_what_is_indexed(self, has_older: bool) -> None:
+        if created(self._value.text) is not None:  # it is an id
+            return
+        by = "their whole id" if has_older else "their id, name and error"
+        gap = f"Finished events are found only by {by}, and by the fields that their queue names in search_by."
+        if has_older:
+            gap += f" The latest {RECENT:,} attempts were searched in full."
+        indexed = {queue.name for queue in registry.queues() if queue.search_by}
+        own = [queue for queue in self._queues if not queue.endswith((SIGNALS_SUFFIX, STEPS_SUFFIX))]
+        if registry.queues() and (lacking := [queue for queue in own if queue not in indexed]):
+            gap += f" No field is named for {_listed(lacking)}."
+        self.result.gaps.append(gap)
+
+    def _matches(self, queue: str, readable: bool, message: Message) -> bool:
+        query = self._query
+        if (query.event and message.id != query.event) or not self._has_name(h.name_of(message.headers)):
+            return False
+        if query.parent and h.parent_of(message.headers)[1] != query.parent:
+            return False
+        if not query.text or (queue, message.id) in self._flows:
+            return True
+        return self._is_named(message.id, h.name_of(message.headers)) or (
+            readable and in_message(self._value, message)
+        )
+
+    def _is_named(self, event: str, name: str) -> bool:
+        if self._query.any_prefix:
+            return event.startswith(self._query.text.strip())
+        is_prefix = any(event.startswith(text) and not event[len(text) - 1 :].isdigit() for text in self._prefixes)
+        return is_prefix or self._value.in_text(event) or (bool(name) and self._value.in_text(name))
+
+    def _has_name(self, name: str) -> bool:
+        return not self._query.name or name == self._query.name or fnmatchcase(name, self._query.name)
+
+    def _add(self, hit: Hit) -> None:
+        key = hit.queue, hit.id
+        if hit.state != "flow" and (flow := self._flows.get(key)) and flow.is_unfinished_flow:
+            if flow.row.state in (FlowState.WAITING, FlowState.SLEEPING):
+                return  # it is only the flow's wake-up
+            del self._flows[key]
+        if self._keep is None or self._keep(hit):
+            self.result.counts[hit.state] += 1
+            if self.result.counts[hit.state] <= self._limit:
+                self.result.hits.append(hit)
+                if hit.state != "finished":
+                    self._live.add(key)
+
+    def _cut(self, gap: str, state: str) -> None:
+        self.result.gaps.append(gap)
+        self.result.more.add(state)
+        self.result.timed_out = True
+
+
+def hit_of(queue: str, event: Browsed) -> Hit:
+    message, headers = event.message, event.message.headers
+    state = "running" if event.state is EventState.IN_HAND else str(event.state)
+    hit = Hit(queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers)
+    hit.attempt, hit.error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
+    hit.published, hit.failed = message.published, h.was_rescheduled(headers)
+    hit.timer_of = flows.timed_flow(queue, message)
+    if not hit.timer_of:  # without its timer, a flow's wait would never time out
+        hit.mark = mark(queue, message)
+    if event.state is EventState.DELAYED:
+        hit.at = time.time() + event.due
+    elif event.state is EventState.DEAD:
+        hit.at, hit.error = h.moment(headers, h.DIED), h.text(headers, h.REASON)
+        hit.attempt, hit.host = max(1, hit.attempt - 1), h.text(headers, h.HOST)
+    return hit
+
+
+def finished_hit(attempt: Attempt) -> Hit:
+    hit = Hit(attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error)
+    hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
+    hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
+    return hit
+
+
+def history_gaps(broker: Broker, queues: list[str] | None, since: float | None) -> list[str]:
+    """Returns a sentence for each time after ``since`` that the history lacks."""
+    gaps = sorted(store_of(broker).gaps(queues, since or 0.0), key=lambda gap: gap.since)
+    sentences = []
+    for gap in gaps[:1] + gaps[1:][-MAX_GAPS:]:
+        if gap.kind == "pending":
+            sentences.append("What has finished in the last few seconds may not be recorded yet.")
+        else:
+            when = f"between {moment(gap.since)} and" if gap.since > 0 and gap.kind != "before" else "before"
+            where = f" in {_listed(sorted(gap.queues))}" if gap.queues else ""
+            sentences.append(f"What finished{where} {when} {moment(gap.until)} is not known: {gap.reason}.")
+    if len(gaps) > MAX_GAPS + 1:
+        sentences.append(f"The history has {counted(len(gaps) - MAX_GAPS - 1, 'more gap')}.")
+    return list(dict.fromkeys(sentences))
+
+
+def _listed(queues: list[str]) -> str:
+    return ", ".join(queues[:3]) + (f" and {counted(len(queues) - 3, 'more queue')}" if len(queues) > 3 else "")
+
+
+def flow_mark(kept: Kept) -> bytes:
+    """Returns the fingerprint of a flow that can be cancelled, and otherwise nothing."""
+    if not kept.is_unfinished_flow or kept.row.state == FlowState.DEAD:
+        return b""
+    started = kept.message
+    return mark(kept.queue, Message(f"flow {kept.event}", b"", {}, started.published if started else 0.0))

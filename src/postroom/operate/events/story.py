@@ -1,0 +1,152 @@
+"""Everything that is known about one event."""
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.brokers.base import Broker, Browsed, EventState
+from postroom.brokers.stream import is_stream
+from postroom.errors import PostroomError
+from postroom.extensions.results.discarded import is_noted, why_discarded
+from postroom.extensions.results.outcomes import why_not_kept
+from postroom.extensions.results.results import Row, results_beside
+from postroom.extensions.results.states import ResultState
+from postroom.history.attempt import Attempt
+from postroom.history.store import store_of
+from postroom.operate.queue_names import known
+from postroom.wire import headers as h
+from postroom.wire.message import Message, created, may_be_id
+
+from .contents import CELERY_RESULTS
+from .search import STATES, Hit, Query, Result, finished_hit, history_gaps, hit_of, outbox_gaps, search
+
+MAX_ATTEMPTS: Final = 100
+MAX_CHILDREN: Final = 50
+"""How many of the events that it has published are listed, in each state."""
+
+
+class Story(Struct):
+    """One event. ``now`` says how it stands, and is None if that is not known. ``attempts`` are the latest recorded
+    ones, oldest first. ``body`` is its payload and ``result`` what its worker has returned, if they are kept.
+    ``parent`` is the queue and id of the event that has published it. ``gaps`` say what may be missing."""
+
+    queue: str
+    id: str
+    now: Hit | None = None
+    is_flow: bool = False
+    published: float | None = None
+    body: bytes | None = None
+    fields: dict[str, str] = {}
+    result: bytes | None = None
+    attempts: list[Attempt] = []
+    parent: tuple[str, str] = ("", "")
+    children: Result | None = None
+    gaps: list[str] = []
+
+
+def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
+    """Looks for an event for about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
+    its = Story(queue, event)
+    if not event or not may_be_id(queue, event) or queue == CELERY_RESULTS or is_stream(queue):
+        return its
+    unfinished = tuple(state for state in STATES if state != "finished")
+    until = time.monotonic() + seconds
+    # In a long queue, asking the broker afterwards takes much of the time.
+    found = search(broker, Query(queue=queue, states=unfinished, event=event), 5, seconds / 4)
+    hits = found.hits + (_beyond_the_search(broker, queue, event) if found.timed_out and not found.hits else [])
+    its.gaps = [] if hits else found.gaps
+    try:
+        its.attempts = store_of(broker).find(id=event, queues=[queue], limit=MAX_ATTEMPTS)[::-1]
+        published = [each.published for each in its.attempts] + [hit.published for hit in hits if hit.published]
+        its.gaps += history_gaps(broker, [queue], created(event) or min(published, default=None))
+        if len(its.attempts) == MAX_ATTEMPTS:
+            its.gaps.append(f"Only the latest {MAX_ATTEMPTS} attempts are shown.")
+    except PostroomError as error:
+        its.gaps.append(f"Its attempts could not be read from the history: {error}")
+    try:
+        stored = results_beside(broker, queue)
+        if (row := stored and stored.one(event)) and row.state == ResultState.DONE:
+            if why := why_not_kept(row):
+                its.gaps.append(f"It is done, but {why}.")
+            else:
+                its.result = row.body
+            hits += [] if hits or its.attempts else [Hit(queue, event, "finished", row.at, detail="consumed")]
+        if row and is_noted(row):
+            hits = hits or _discarded(its, row)
+        elif row and not why_not_kept(row):
+            its.is_flow = bool(row.source or row.state not in list(ResultState))
+    except PostroomError as error:
+        its.gaps.append(f"Its result could not be read: {error}")
+    for attempt in its.attempts:
+        its.published, its.parent = attempt.published, (attempt.parent_queue, attempt.parent_id)
+    for hit in hits:
+        its.published = hit.published or its.published
+        its.parent = h.parent_of(hit.headers) if hit.headers else its.parent
+    hits += [finished_hit(each) for each in reversed(its.attempts)]
+    its.now = hits[0] if hits else None
+    its.body = next((hit.body for hit in hits if hit.body), None)
+    its.fields = next((hit.fields for hit in hits if hit.fields), {})
+    if its.now is None:
+        its.gaps += outbox_gaps(queue)
+    else:
+        left = min(seconds / 2, max(seconds / 4, until - time.monotonic()))
+        its.children = search(broker, Query(parent=event), MAX_CHILDREN, left)
+        if its.children.timed_out or not broker.sees_inside:
+            its.gaps.append("Events that it has published may be missing from the list until they have run.")
+    return its
+
+
+def _discarded(its: Story, row: Row) -> list[Hit]:
+    """Returns the end of an event that its row says was discarded, unless its latest attempt says that or more."""
+    hit = Hit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
+    for last in its.attempts[-1:]:
+        if last.started > row.at or last.outcome == "dropped":
+            return []
+        hit.name, hit.attempt = last.name, last.attempt
+    return [hit]
+
+
+def without_queue(broker: Broker, event: str) -> Story:
+    """Returns the story of an event that ``locate`` has not found, which has only gaps."""
+    try:
+        return Story("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
+    except PostroomError as error:
+        return Story("", event, gaps=[f"It may have finished, but the history could not be read: {error}"])
+
+
+def locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
+    """Returns the queue and the whole id of the event whose id is this text, or else begins with it. ``queue`` may be
+    empty. Raises PostroomError if there are several."""
+    hits = search(broker, Query(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds).hits
+    whole = {(hit.queue, hit.id) for hit in hits if hit.id == beginning}
+    whole = whole or set(_kept(broker, [queue] if queue else known(broker), beginning))
+    found = sorted(whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)})
+    if len(found) > 1:
+        those = " and ".join(f"{event!r} of {queue}" for queue, event in found[:2])
+        missing = "more of the id" if len({its for its, _ in found}) == 1 else "the queue and more of the id"
+        raise PostroomError(f"several events match, {those} among them: give {missing}")
+    return found[0] if found else None
+
+
+def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, str]]:
+    """Yields the queue and id of each kept result of this event, or of the reason why it was discarded. Both may
+    outlast the attempts in the history, and an event that was cancelled may have none."""
+    with suppress(PostroomError):
+        for queue in queues:
+            stored = results_beside(broker, queue) if may_be_id(queue, event) else None
+            if stored and (row := stored.one(event)) and (row.state == ResultState.DONE or is_noted(row)):
+                yield queue, event
+
+
+def _beyond_the_search(broker: Broker, queue: str, event: str) -> list[Hit]:
+    """Asks the broker for an event in a queue that is too long to read. The payload of a ready one stays unknown."""
+    found = broker.find(queue, event)
+    if found is None:
+        return []
+    letter = broker.dead_letter(queue, event) if found.state is EventState.DEAD else None
+    hit = hit_of(queue, Browsed(found.state, letter or Message(event, found.body, found.headers, 0.0), found.due))
+    hit.at, hit.body = hit.at or None, hit.body or None
+    return [hit]

@@ -1,0 +1,1 @@
+"""Reads the state of queues and consumers, finds problems, and sends alerts."""

@@ -1,0 +1,112 @@
+"""Reads the list of problems for alerts, in a child process of the consumer.
+
+The list needs the application: its schedules, flows, outboxes and settings. The consumer does not import it."""
+
+import sys
+import time
+from contextlib import suppress
+from functools import cache
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.consumer.application_process import ApplicationProcess, serve
+from postroom.errors import BrokerError, PostroomError
+from postroom.executor.protocol import Start
+from postroom.operate.import_application import load, what_and_where
+from postroom.policy.checks import CheckState, Level
+from postroom.queues import registry
+from postroom.runtime import runtime
+
+from .problems import Problem, ProblemFinder
+
+TIMEOUT: Final = 90.0
+"""Seconds for a check, including the import of the application."""
+MAX_AGE: Final = 600.0
+"""Seconds after which the process is replaced, so that it follows a reload of the code."""
+COUNT_TIMEOUT: Final = 0.5
+CHECKER: Final = "alerts"
+"""The subject of the problem that says that the list cannot be read."""
+
+
+class Findings(Struct):
+    """The result of a check, with the application's setting ``dashboard_url`` and the number of consumers."""
+
+    problems: list[Problem]
+    dashboard_url: str | None = None
+    consumers: int = 0
+
+
+class Checker:
+    """Starts the process when it is needed, and replaces it if it fails."""
+
+    def __init__(self) -> None:
+        self._process: ApplicationProcess | None = None
+        self._started = 0.0
+
+    def check(self) -> Findings:
+        """Returns the problems. If the process fails, that is the only problem."""
+        if time.monotonic() - self._started > MAX_AGE:
+            self.close()
+        try:
+            process = self._process or self._start()
+            answer = process.ask(TIMEOUT)
+            result = msgspec.json.decode(answer, type=Findings | str) if answer else "its process has exited"
+        except TimeoutError:
+            result = f"it has not finished within {TIMEOUT:.0f} s"
+        except (OSError, msgspec.MsgspecError) as error:
+            result = str(error)
+        if isinstance(result, Findings):
+            return result
+        self.close()
+        what = f"the check for problems fails, so no other alerts are sent: {result}"
+        return Findings([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, CHECKER, what, "postroom doctor")])
+
+    def close(self) -> None:
+        """Ends the process. Any thread may call this."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.close()
+
+    def _start(self) -> ApplicationProcess:
+        configuration = runtime.current().configuration
+        start = Start(configuration.app() or "", configuration.flags(), sys.path, False)
+        self._process = process = ApplicationProcess(__name__, start, quiet=True)
+        self._started = time.monotonic()
+        return process
+
+
+def _answer(start: Start) -> Findings | str:
+    """Returns the problems, or why they cannot be read. Runs in the child process."""
+    try:
+        problems = _finder(start.app, **start.flags).find()
+        is_away = any(problem.state is CheckState.NO_BROKER for problem in problems)
+        return Findings(problems, runtime.settings().dashboard_url, 0 if is_away else _count_consumers())
+    except PostroomError as error:
+        return str(error)
+    except Exception as error:  # noqa: BLE001 - the consumer reports it
+        return what_and_where(error)
+
+
+@cache
+def _finder(app: str, /, **flags: str) -> ProblemFinder:
+    runtime.override(**flags)
+    load(app)
+    return ProblemFinder(runtime.broker())
+
+
+def _count_consumers() -> int:
+    names = set()
+
+    def take(name: str, _: object) -> bool:
+        names.add(name)
+        return False
+
+    with suppress(BrokerError):  # the list of problems says why they cannot be asked
+        runtime.broker().ask(list(registry.assignments()), COUNT_TIMEOUT, take)
+    return len(names)
+
+
+if __name__ == "__main__":
+    serve(_answer)

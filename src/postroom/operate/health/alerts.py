@@ -1,0 +1,246 @@
+"""Sends alerts about the list of problems, by email or webhook.
+
+This does not use the queues, because they may be what is broken. Every consumer runs it, and one of them, the
+leader, checks for problems. After each check it appends a record with the open incidents to a stream. The author of
+the newest record is the leader, and another consumer takes over when the records stop.
+
+If the stream cannot be read or written, the consumers cannot agree. The leader then continues with the incidents in
+its memory. Because it may be dead, about two of the others do the same. They are chosen by lot, and only one on each
+host."""
+
+import asyncio
+import fcntl
+import hashlib
+import logging
+import os
+import random
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.brokers.base import Broker
+from postroom.consumer.shared_log import read_record
+from postroom.errors import PostroomError
+from postroom.operate.formatting import first_line
+from postroom.policy.checks import CheckState, Level
+from postroom.threads import in_background
+from postroom.wire.message import Message, new_id
+
+from .alert_checker import Checker, Findings
+from .alert_incidents import NOTHING_KNOWN, Incident, compare
+from .alert_messages import AlertMessage, send
+from .problems import Problem
+
+log = logging.getLogger("postroom")
+
+STREAM: Final = "alerts.stream"
+EVERY: Final = 30.0
+"""Seconds from one check to the next."""
+LEASE: Final = 90.0
+"""Seconds without a record, after which another consumer becomes the leader."""
+DEPUTIES: Final = 2
+"""How many consumers beside the leader send alerts while they cannot agree, on average."""
+DRAW_AGAIN: Final = 30
+"""The number of checks after which as many further consumers join them, in case that all of them have died."""
+WRITE_TIMEOUT: Final = 5.0
+ELECTION: Final = WRITE_TIMEOUT + 1
+"""Seconds that a new leader waits before its first check, so that the records of its rivals have arrived."""
+RESIGN_TIMEOUT: Final = 1.0
+
+
+class Record(Struct):
+    """An entry of the stream. ``at`` is in seconds since the epoch. ``leader`` is empty if the author has stopped.
+
+    Older versions read ``number``, ``at`` and ``incidents``. They send no alerts while records are being added."""
+
+    number: int
+    at: float
+    incidents: dict[str, object]
+    leader: str = ""
+    consumers: int = 0
+    open: dict[str, Incident] = {}
+
+
+async def watch(broker: Broker, url: str) -> None:
+    """Takes part in sending alerts to ``url`` until it is cancelled."""
+    watcher = Watcher(broker, url)
+    in_background(watcher.run, "postroom-alerts")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        with suppress(TimeoutError):
+            in_background(watcher.stop).result(RESIGN_TIMEOUT)
+
+
+class Watcher:
+    """One consumer's part in sending alerts."""
+
+    def __init__(self, broker: Broker, url: str) -> None:
+        self._broker = broker
+        self._url = url
+        self._name = new_id()
+        self._checker = Checker()
+        self._host_lock = HostLock(f"{broker.url} {url}")
+        self._stopped = threading.Event()
+        self._ticket = random.random()
+        self._newest = Record(0, 0.0, {})
+        self._newest_since = time.monotonic()
+        self._incidents: dict[str, Incident] = {}
+        self._dashboard_url: str | None = None
+        self._consumers = 0
+        self._leads = False
+        self._unshared = False  # it has checked, and could not store the result
+        self._failures = 0  # turns in a row in which the stream could not be used
+        self._failure = ""
+
+    def run(self) -> None:
+        pause = EVERY * random.uniform(0.25, 0.5)
+        while not self._stopped.wait(pause):
+            began, led = time.monotonic(), self._leads
+            try:
+                self._turn()
+            except Exception:  # it must not end the alerts
+                log.exception("alerts: the check for problems has failed")
+            pause = ELECTION if self._leads and not led else max(EVERY / 10, began + EVERY - time.monotonic())
+        self._checker.close()
+
+    def stop(self) -> None:
+        """Ends ``run``, and lets another consumer take over without waiting for the lease."""
+        self._stopped.set()
+        self._checker.close()
+        self._host_lock.release()
+        if self._leads and not self._failures:
+            with suppress(PostroomError):  # the lease expires
+                self._append("")
+
+    def _turn(self) -> None:
+        findings, reported = None, False
+        try:
+            self._read()
+            if self._is_leader():
+                findings = self._checker.check()
+                self._read()  # another consumer may have taken over during the check
+            if findings is not None and self._is_leader():
+                reported = True
+                self._report(findings)
+                self._append(self._name)
+            elif self._unshared or self._is_vacant():
+                self._take_over()
+            else:
+                self._leads = False
+                self._checker.close()
+        except PostroomError as error:
+            self._failures, self._failure = self._failures + 1, first_line(str(error))
+            if self._failures == 1:
+                log.warning("the consumers cannot agree who sends alerts, so some may come twice: %s", error)
+            if self._continues_alone() and not reported:
+                self._report(findings or self._checker.check())
+        else:
+            self._failures, self._unshared = 0, False
+            self._host_lock.release()
+
+    def _read(self) -> None:
+        record = read_record(self._broker.newest(STREAM), Record) or Record(0, 0.0, {})
+        if record.at != self._newest.at:
+            self._newest_since = time.monotonic()
+        self._newest = record
+        if not self._unshared and record.leader != self._name:
+            self._incidents, self._consumers = record.open, record.consumers
+
+    def _is_leader(self) -> bool:
+        return self._leads and self._newest.leader == self._name
+
+    def _is_vacant(self) -> bool:
+        # The second age protects against a leader whose clock was ahead.
+        age = max(time.time() - self._newest.at, time.monotonic() - self._newest_since)
+        return self._newest.leader in ("", self._name) or age > LEASE
+
+    def _take_over(self) -> None:
+        """Becomes the leader, and passes on what this consumer has told people on its own."""
+        stored = {key: each for key, each in self._newest.open.items() if each.told}
+        self._incidents = stored | {
+            key: each for key, each in self._incidents.items() if each.told or key not in stored
+        }
+        self._append(self._name)
+        self._leads = True
+
+    def _append(self, leader: str) -> None:
+        if leader and self._stopped.is_set():
+            return
+        record = Record(self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents)
+        self._broker.publish(
+            STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
+        )
+
+    def _continues_alone(self) -> bool:
+        """Returns whether this consumer sends alerts although it cannot agree with the others."""
+        if self._leads:
+            self._host_lock.acquire()
+            return True
+        chance = DEPUTIES * (1 + self._failures // DRAW_AGAIN) / max(self._consumers - 1, 1)
+        # The first turn is left out, so that the leader gets the lock of its host.
+        return self._failures > 1 and self._ticket < chance and self._host_lock.acquire()
+
+    def _report(self, findings: Findings) -> None:
+        """Updates the incidents, and sends the alerts that are due."""
+        if self._stopped.is_set():
+            return
+        self._dashboard_url = findings.dashboard_url or self._dashboard_url
+        self._consumers = findings.consumers or self._consumers
+        problems = findings.problems
+        if self._failures and not any(problem.state in NOTHING_KNOWN for problem in problems):
+            what = f"the stream {STREAM} cannot be used: {self._failure}"
+            problems.append(Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, "postroom doctor"))
+        result = compare(self._incidents, problems, time.time())
+        self._incidents, self._unshared = result.incidents, True
+        if any(each.seen == 1 and not each.told and not each.undelivered for each in result.incidents.values()):
+            self._checker.close()  # a new process must confirm it, because a reload may have removed the queue
+        if not result.alerts and not result.resolved:
+            return
+        message = AlertMessage(result.alerts, result.resolved, self._dashboard_url)
+        try:
+            send(self._url, message)
+        except (OSError, HTTPException, ValueError) as error:
+            log.error("alerts: nobody could be told, so it is tried again (%s): %s", error, message.text())
+        else:
+            self._incidents = result.delivered()
+
+
+class HostLock:
+    """A lock that one of a user's processes on this host can hold. Where it cannot work, every process gets it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = f"postroom-alerts-{os.getuid()}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+        self._held: tuple[Path, int] | None = None
+
+    def acquire(self) -> bool:
+        if self._held is not None:
+            return True
+        try:
+            path = Path(tempfile.gettempdir(), self._name)
+            descriptor = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+        except OSError:
+            return True
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            # Another user must not be able to silence the alerts.
+            is_taken = isinstance(error, BlockingIOError) and os.fstat(descriptor).st_uid == os.geteuid()
+            os.close(descriptor)
+            return not is_taken
+        self._held = path, descriptor
+        return True
+
+    def release(self) -> None:
+        held, self._held = self._held, None
+        if held is not None:
+            with suppress(OSError):
+                held[0].unlink()
+            os.close(held[1])

@@ -1,0 +1,84 @@
+"""What ``check``, ``doctor`` and the dashboard say about the state of a queue, and which command helps."""
+
+from typing import Final
+
+from postroom.operate.formatting import counted, with_name
+from postroom.policy import checks
+from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.policy.failures import always_failing
+from postroom.policy.report import Running, WorkerReport, backlog, stranger
+
+from .listing import REPORT_TIMEOUT
+
+SHARED_NEXT: Final = "give one of them the setting namespace"
+
+
+def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tuple[str, str]:
+    """Returns a sentence about a queue's state, and the command that shows more or solves the problem."""
+    waiting = counted(backlog(seen.ready, seen.reports))
+    seconds = f"{judgement.seconds or 0:,.0f} s"
+    reports = [*seen.reports, *seen.stopping]
+    running = checks.longest(reports)
+    at_work = f"; {how_long(running)}" if running else ""
+    match judgement.state:
+        case CheckState.PAUSED:
+            return f"it is paused, {waiting} waiting", f"postroom resume {queue}"
+        case CheckState.NO_CONSUMERS:
+            return f"nobody consumes it, {waiting} waiting", f"postroom process_queue --queue {queue}"
+        case CheckState.DEAD_LETTERS:
+            return f"{counted(seen.dead, 'dead letter')}, {bounds.dead:,} allowed", f"postroom dead list {queue}"
+        case CheckState.BACKLOG_BURST | CheckState.BACKLOG_STEADY:
+            burst = judgement.state is CheckState.BACKLOG_BURST
+            limit = (bounds.burst if burst else bounds.steady)[judgement.level is Level.CRITICAL]
+            when = "in a burst" if burst else f"not emptied for {bounds.steady_after:,.0f} s"
+            more = f"postroom process_queue --queue {queue}"
+            return f"{waiting} waiting need {seconds} to clear, above {limit:,.0f} s ({when})", more
+        case CheckState.STUCK:
+            return f"{waiting} waiting, and no progress for {seconds}{at_work}", f"postroom running {queue}"
+        case CheckState.FAILING:
+            failures = always_failing([report.failures for report in seen.reports])
+            attempts = sum(failure.attempts for failure in failures)
+            what = f"its worker fails with every event: the last {attempts} attempts failed"
+            buried = seen.dead and seen.delayed == 0
+            errors = f"postroom dead list {queue}" if buried else f"postroom peek {queue} --delayed"
+            return f"{what}, the latest with {failures[0].error}", errors
+        case CheckState.NEEDS_NEWER_CODE:
+            return "events wait for newer code than its workers have", f"postroom peek {queue} --delayed"
+        case CheckState.NOT_CONSUMING:
+            sick = next(report for report in seen.reports if report.problem)
+            return f"{sick.consumer} does not consume: {sick.problem}", f"postroom queues {queue}"
+        case CheckState.OTHER_PROJECT:
+            other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
+            return shared_with(other), SHARED_NEXT
+        case CheckState.NO_ANSWER:
+            answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'consumer')} answered"
+            others = "the others hang, or have lost the broker"
+            return (
+                f"{waiting} waiting, and {answered} within {REPORT_TIMEOUT:g} s: {others}",
+                f"postroom check worker {queue}",
+            )
+        case CheckState.STARTING if not seen.consumers:
+            return f"{waiting} waiting, and its executor is starting", ""
+        case CheckState.STARTING:
+            return f"{waiting} waiting, and none is finished yet, after {seconds}", ""
+        case CheckState.STOPPING:
+            return "its consumer is stopping, and no other consumes it", f"postroom queues {queue}"
+        case CheckState.LONG_RUNNING if running is not None:
+            where = next(each.consumer for each in reports if running in each.running)
+            return f"{how_long(running)}, in {where}", f"postroom running {queue}"
+    clear = f", clear in {seconds}" if judgement.seconds else ""
+    return f"{waiting} waiting{clear}, {counted(seen.consumers, 'consumer')}{at_work}", ""
+
+
+def how_long(running: Running) -> str:
+    """Which event runs, and for how long."""
+    limit = "without a time limit" if running.limit is None else f"of its {running.limit:,g} s"
+    return f"{with_name(running.event, running.name)} has run for {running.seconds:,.0f} s {limit}"
+
+
+def shared_with(other: WorkerReport) -> str:
+    """Returns a sentence about a consumer of another project, which ``stranger`` has found."""
+    code = ", ".join(other.project[:3]) + (" …" if len(other.project) > 3 else "")
+    return (
+        f"another project consumes it too, so each gets events of the other: {other.consumer}, with the code {code}"
+    )

@@ -1,0 +1,280 @@
+"""``postroom doctor``: checks versions, application, settings, outboxes and broker, and then lists all problems.
+
+What it says about the broker itself, such as its version, file and permissions, is in ``diagnose`` of each broker."""
+
+import sys
+import time
+from collections.abc import Iterator
+from importlib.metadata import version
+from pathlib import Path
+
+from postroom.brokers.base import Broker
+from postroom.brokers.finding import Finding, ok, problem, warning
+from postroom.errors import BrokerError, PostroomError
+from postroom.operate.events.outbox import Outbox, look
+from postroom.operate.formatting import counted
+from postroom.operate.import_application import load
+from postroom.operate.queue_names import known
+from postroom.policy import checks
+from postroom.policy.checks import CheckState, Level, letters, working
+from postroom.policy.report import stranger
+from postroom.queues import registry, unused_broker
+from postroom.queues.project import packages
+from postroom.queues.schedule_doubts import doubt
+from postroom.relay.sources import sources
+from postroom.runtime import runtime
+from postroom.runtime.extension import Extension
+from postroom.runtime.runtime import connect, settings
+from postroom.settings import DJANGO, SETTINGS, Settings
+from postroom.url import masked
+from postroom.wire.decodable import trouble
+
+from .check_texts import SHARED_NEXT, how_long, shared_with
+from .listing import ListedQueue, in_broker
+from .problems import Problem, ProblemFinder, not_checked
+from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, is_abandoned, judged
+
+SLOW = 2.0  # seconds for an answer of the broker
+OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
+"""The problems that ``_outbox`` has already reported, with more advice than the list has."""
+
+
+def diagnose() -> Iterator[Finding]:
+    """Yields the findings of all checks. Ends early if a problem makes the remaining ones impossible."""
+    yield ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
+    try:
+        app = runtime.current().configuration.app()
+        if app is None:
+            yield warning(
+                "application",
+                "none is named, so only the broker is checked",
+                "name it with --app MODULE or POSTROOM_APP",
+            )
+        else:
+            load(app)
+            yield ok("application", f"{app} is imported")
+        current = settings()
+    except PostroomError as error:
+        yield problem("application", str(error))
+        return
+    yield from _settings(current)
+    yield from _schedules()
+    try:
+        for outbox in look(sources()):
+            yield _outbox(outbox, about := f"outbox {outbox.name}")
+            if outbox.risk and not outbox.error:
+                yield Finding("warning", about, outbox.risk)
+    except PostroomError as error:
+        yield problem("outbox", str(error), "correct the setting outbox")
+    yield from _left_behind(current)
+    yield from _broker(current)
+
+
+def _settings(current: Settings) -> Iterator[Finding]:
+    for name in SETTINGS:
+        if name == "live_url" and current.live_secret is None:
+            continue  # there are no live events
+        value = getattr(current, name)
+        if value not in (None, DJANGO):  # manage.py sets the application "django"
+            yield ok("settings", f"{name} = {current.shown(name)} from {current.sources[name]}")
+    if unused := unused_broker.warning(current):
+        yield Finding("warning", "settings", unused)
+    elif current.sources["broker"] == current.sources["base_dir"] == "default":
+        yield warning(
+            "settings",
+            "no setting names the broker, so a program that starts in another folder uses another file",
+            'configure(broker="sqlite:///postroom.db") in your application: it means the folder of that module',
+        )
+    for unsafe in (password_in_url(current), secrets_file(current)):
+        if unsafe is not None:
+            yield unsafe
+
+
+def _schedules() -> Iterator[Finding]:
+    for name, assignment in registry.assignments().items():
+        if assignment.schedule is not None and (found := doubt(assignment.schedule)):
+            yield warning(f"schedule {name}", found.what, found.advice)
+
+
+def password_in_url(current: Settings) -> Finding | None:
+    """Warns about a password in the broker's URL, because settings are printed and kept in version control."""
+    if current.secrets is not None or current.database is not None or masked(current.broker) == current.broker:
+        return None
+    return warning(
+        "settings",
+        f"the broker's password stands in its URL, from {current.sources['broker']}",
+        "put it into a file of its own and name that in the setting secrets",
+    )
+
+
+def secrets_file(current: Settings) -> Finding | None:
+    """Checks that the secrets file can be read, but not by every user."""
+    if current.secrets is None:
+        return None
+    path = Path(current.secrets)
+    try:
+        mode = path.stat().st_mode
+    except OSError as error:
+        return problem("settings", f"the secrets file cannot be read: {error}", "create it, or correct the setting")
+    if not mode & 0o007:
+        return None
+    return warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
+
+
+def _outbox(outbox: Outbox, about: str) -> Finding:
+    if outbox.make:
+        return problem(about, "its tables are missing, so publishing in a transaction fails", outbox.make)
+    if outbox.error:
+        return problem(about, outbox.error, "" if outbox.risk else "start the database, or correct its settings")
+    depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
+    what = "nothing waits" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
+    severity = checks.outbox(age, outbox.relays, LATE).level
+    level = problem if severity is Level.CRITICAL else warning
+    if outbox.relays is None:
+        return level(about, what, "postroom process_queue: consumers publish it; if one runs, its log says why not")
+    if outbox.relays == 0:
+        start = "postroom relay, under your supervisor (postroom deploy prints it); postroom run has one"
+        return level(about, f"{what}; no relay runs, so events of a killed process are not published", start)
+    if severity is not Level.OK:
+        late = f"{what}, although {counted(outbox.relays, 'relay')} run"
+        return level(about, late, "usually the broker does not accept it: the relay's log says why")
+    return ok(about, f"{what}, {counted(outbox.relays, 'relay')}")
+
+
+def _left_behind(current: Settings) -> Iterator[Finding]:
+    """Looks for events in a former broker: another SQLite file of Postroom in the application's folder."""
+    from postroom.brokers.sqlite.diagnose import files_in
+
+    for file in files_in(Path(current.base_dir)):
+        url = f"sqlite:///{file}"
+        if url == current.broker:
+            continue
+        old = connect(url)
+        try:
+            figures = [old.figures(queue) for queue in old.queues()]
+        except BrokerError:
+            continue  # not in use, so its state does not matter
+        finally:
+            old.close()
+        if any(each.consumers for each in figures):
+            continue  # another application uses it
+        events = sum(each.ready + (each.delayed or 0) for each in figures)
+        letters = sum(each.dead for each in figures)
+        if events or letters:
+            what = f"{counted(events)} and {counted(letters, 'dead letter')} are left in {url}"
+            yield warning(
+                "broker",
+                f"{what}, which this application does not use",
+                f"postroom move --from {url}, unless it is a copy",
+            )
+
+
+def _broker(current: Settings) -> Iterator[Finding]:
+    try:
+        broker = connect(current.broker, current.secrets, current.management)
+        if not (yield from broker.diagnose([queue.name for queue in registry.queues()])):
+            yield from of_extensions(None)
+            return
+        started = time.monotonic()
+        delayed = broker.delayed()
+    except PostroomError as error:
+        yield problem("broker", str(error))
+        yield from of_extensions(None)
+        return
+    took = time.monotonic() - started
+    if took > SLOW:
+        yield warning("broker", f"{broker.url} took {took:.1f} s to answer", "look at its load")
+    else:
+        yield ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
+    try:
+        yield from of_extensions(broker)
+        yield from queues(broker)
+    except PostroomError as error:
+        yield problem("queues", str(error))
+    finally:
+        broker.close()
+    yield ok("queues", f"{delayed:,} delayed")
+
+
+def of_extensions(broker: Broker | None) -> Iterator[Finding]:
+    """Yields the findings of the extensions. Without a broker, those about settings and code. Raises BrokerError."""
+    for extension in runtime.current().extensions.select(Extension.diagnose):
+        yield from extension.diagnose(broker)
+
+
+def queues(broker: Broker) -> Iterator[Finding]:
+    """Checks every queue that is declared or exists, and yields the list of problems. Raises BrokerError."""
+    names = known(broker)
+    if not names:
+        yield warning("queues", "none is declared and none is known to exist", "name the application with --app")
+    listed = in_broker(broker, names, starting=registry.assignments())
+    found = [each for each in ProblemFinder(broker).find(listed) if not _is_reported(each)]
+    for state in listed.queues:
+        yield from _declared(state)
+        if its := [each for each in found if each.subject == state.queue]:
+            yield from (_finding(each, state) for each in its)
+        elif not any(each.queue == state.queue for each in found):
+            yield from _without_problem(state)
+    yield from (_finding(each, None) for each in found if each.subject not in names)
+    if registry.queues() and (gaps := not_checked(broker)):  # without an application, ``diagnose`` has warned
+        yield ok("queues", gaps)
+
+
+def _is_reported(found: Problem) -> bool:
+    """Returns whether an earlier finding has said it. With the management API, the broker has named all policies."""
+    return found.state in OF_OUTBOXES or (found.state is CheckState.HARMFUL_POLICY and bool(settings().management))
+
+
+def _finding(found: Problem, state: ListedQueue | None) -> Finding:
+    """``state`` is that of the queue which is the problem's subject."""
+    is_grave = found.level is Level.CRITICAL or found.state is CheckState.NO_FIGURES
+    if state is None:
+        about = "consumers" if found.subject == ALL_CONSUMERS else found.subject
+        about = f"queue {about}" if found.state is CheckState.NO_QUEUE else about
+    else:
+        about = f"queue {state.queue}"
+        idle = found.state in (CheckState.NO_CONSUMERS, CheckState.NO_QUEUE) and not (
+            state.figures and state.figures.ready
+        )
+        is_foreign = not (state.queue in registry.assignments() or state.error or is_abandoned(state.figures))
+        is_grave &= not (idle or is_foreign)
+    remedy = f"postroom help {found.state.value}" if found.next == "postroom doctor" else found.next
+    return (problem if is_grave else warning)(about, found.sentence(private=True), remedy)
+
+
+def _declared(state: ListedQueue) -> Iterator[Finding]:
+    name, about = state.queue, f"queue {state.queue}"
+    declared = {queue.name: queue for queue in registry.queues()}
+    if not declared:
+        return
+    if name not in declared:
+        yield warning(
+            about, "it exists, and is not declared", "declare it again, unless it belongs to another application"
+        )
+        return
+    if name not in registry.assignments():
+        what = "no worker of this application is assigned to it"
+        yield warning(about, what, f'@assign_queue("{name}"), unless another program consumes it')
+    if undecodable := trouble(declared[name].payload):
+        yield problem(about, undecodable, "change its payload type")
+
+
+def _without_problem(state: ListedQueue) -> Iterator[Finding]:
+    """Yields the findings about a queue that is not in the list of problems, as one without a worker."""
+    about, figures = f"queue {state.queue}", state.figures
+    if state.error is not None:
+        yield problem(about, state.error)
+        return
+    found = judged(state, (working, letters), declared_bounds(state.queue))
+    # Another program's consumers answer no questions, so nothing else is known.
+    if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
+        yield from (warning(about, each.what, each.next) for each in found)
+        return
+    if state.queue in registry.assignments() and (other := stranger(state.reports, packages())):
+        yield warning(about, shared_with(other), SHARED_NEXT)
+        return
+    if figures is None:
+        yield ok(about, "it does not exist yet; the first publish or worker creates it")
+    else:
+        at_work = f", {how_long(state.running)}" if state.running else ""
+        yield ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")

@@ -1,0 +1,79 @@
+"""``queue_figures``: what ``postroom queues`` shows, for programs."""
+
+from msgspec import Struct, structs
+
+from postroom.errors import BrokerError, UnknownQueue
+from postroom.operate.events.outbox import look
+from postroom.policy.report import Running
+from postroom.publish.publish import refuse_on_a_loop
+from postroom.queues import registry
+from postroom.queues.queue import QueueLike
+from postroom.relay.sources import sources
+from postroom.runtime.runtime import broker, current
+
+from .listing import NOT_MADE, ListedQueue, listing, with_flows
+
+
+class QueueFigures(Struct, frozen=True):
+    """One queue at one moment. Times are in seconds. None: unknown, or there is none.
+
+    ``ready``: events that wait for a worker. ``in_hand``: those that consumers have. ``running``: the event that has
+    run for longest. ``put_off``: events that the queue's limits have postponed. ``dead``: dead letters. ``oldest``:
+    the age of the oldest ready event. ``rate``: how many events a second have recently left the queue.
+    ``time_to_clear``: until all ready events are done, if nothing new comes. ``outbox``: events that wait in an
+    outbox, and ``outbox_oldest`` for how long the oldest one has. ``waiting_flows``: those
+    that wait for their steps or a notification, and so have no event."""
+
+    queue: str
+    ready: int
+    in_hand: int | None
+    running: Running | None
+    consumers: int
+    delayed: int | None
+    put_off: int
+    dead: int
+    oldest: float | None
+    rate: float | None
+    time_to_clear: float | None
+    paused: bool
+    outbox: int | None
+    outbox_oldest: float | None
+    waiting_flows: int = 0
+
+
+def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
+    """The figures of these queues, or of all, by name. If a consumer does not answer, this takes 2 seconds.
+    It imports the application's workers and Celery's tasks if only they can say which queues there are.
+
+    Raises BrokerError if the broker does not answer, UnknownQueue, and PostroomError on a running event loop, and if
+    nothing says which queues there are."""
+    refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
+    names = [each if isinstance(each, str) else registry.queue(each).name for each in queues]
+    if not names and not broker().sees_inside:
+        current().registry.import_workers()
+    outboxes = look(sources())
+    try:
+        found = listing(broker(), names, outboxes)
+    except UnknownQueue:
+        current().registry.import_workers()
+        found = listing(broker(), names, outboxes)
+    listed = with_flows(broker(), found).queues
+    for state in listed:
+        if state.error is not None:
+            raise BrokerError(state.error)
+    return {state.queue: of_listed(state) for state in listed}
+
+
+def of_listed(state: ListedQueue) -> QueueFigures:
+    """The figures of a queue for which the broker has answered. One that does not exist yet is empty."""
+    outbox = state.outbox
+    return QueueFigures(
+        **structs.asdict(state.figures or NOT_MADE),
+        queue=state.queue,
+        running=state.running,
+        put_off=state.put_off,
+        time_to_clear=state.clear,
+        outbox=None if outbox is None else outbox.depth,
+        outbox_oldest=outbox.age if outbox is not None and outbox.depth else None,
+        waiting_flows=state.waiting_flows,
+    )

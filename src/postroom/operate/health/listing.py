@@ -1,0 +1,179 @@
+"""The state of all queues."""
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final
+
+from msgspec import Struct, structs
+
+from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.brokers.stream import is_stream
+from postroom.errors import BrokerError, PostroomError
+from postroom.extensions.flows.signals import has_flow
+from postroom.operate.events import flows
+from postroom.operate.events.outbox import NOTHING, Outbox, by_queue
+from postroom.operate.formatting import first_line
+from postroom.operate.queue_names import check, known
+from postroom.outbox.database import Waiting
+from postroom.policy.checks import longest
+from postroom.policy.report import Running, WorkerReport, put_off, time_to_clear
+
+REPORT_TIMEOUT = 2.0
+"""Seconds in which the consumers must answer. They run no code of the application that could delay them."""
+
+
+class ListedQueue(Struct):
+    """One queue. ``figures``: None if the queue does not exist yet, or if the broker did not answer; then ``error``
+    says why. Also None for a stream, which is listed if events for it wait in an outbox. ``outbox``: its events that
+    wait there; None if unknown, or if there is no outbox. ``reports``: those of its consumers. ``waiting_flows``:
+    what ``with_flows`` has found. ``asked``: whether its consumers were asked for their reports."""
+
+    queue: str
+    figures: Figures | None
+    error: str | None = None
+    outbox: Waiting | None = None
+    reports: list[WorkerReport] = []
+    waiting_flows: int = 0
+    asked: bool = False
+
+    @property
+    def clear(self) -> float | None:
+        """Seconds until the queue is empty, if nothing new comes; None if unknown."""
+        return time_to_clear(self.figures.ready, self.reports) if self.figures else None
+
+    @property
+    def running(self) -> Running | None:
+        """The event that has run for longest."""
+        return longest(self.reports)
+
+    @property
+    def put_off(self) -> int:
+        """Events that the queue's limits have postponed."""
+        return put_off(self.reports)
+
+
+class Listing(Struct):
+    """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``silenced``: why the
+    consumers cannot be asked; empty if they can."""
+
+    queues: list[ListedQueue]
+    delayed: int | None
+    silenced: str = ""
+
+    @property
+    def delayed_together(self) -> int | None:
+        """``delayed``, if the broker does not know how many each queue has."""
+        unknown = any(state.figures is not None and state.figures.delayed is None for state in self.queues)
+        return self.delayed if unknown else None
+
+
+def listing(
+    broker: Broker, queues: list[str], outboxes: list[Outbox], age: float = 0.0, everyone: bool = False
+) -> Listing:
+    """The state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in the
+    outboxes. ``age``: as for ``Broker.all_figures``. ``everyone``: as for ``Broker.reports``.
+
+    Raises BrokerError if nothing waits there either, UnknownQueue, and PostroomError if no queue is known."""
+    waits = by_queue(outboxes)
+    try:
+        listed = _of_broker(broker, queues, waits, age, everyone)
+    except BrokerError as error:
+        if not waits:
+            raise
+        listed = Listing([ListedQueue(name, None, str(error)) for name in queues or sorted(waits)], None)
+    if outboxes:
+        # If a database is away, it is unknown what waits there. If it has no table, nothing waits.
+        none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING
+        for state in listed.queues:
+            state.outbox = waits.get(state.queue, none)
+    return listed
+
+
+def _of_broker(broker: Broker, queues: list[str], waits: dict[str, Waiting], age: float, everyone: bool) -> Listing:
+    for queue in queues:
+        if queue not in waits:
+            check(broker, queue)
+    names = queues or sorted({*known(broker), *waits})
+    # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
+    delayed = broker.delayed(age)
+    if not names and not broker.sees_inside:
+        raise PostroomError(
+            "RabbitMQ cannot list its queues over AMQP: name the application with --app MODULE, "
+            "the queues, or its management API in the setting management"
+        )
+    listed = in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
+    states = {state.queue: state for state in listed.queues}
+    return Listing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.silenced)
+
+
+def with_flows(broker: Broker, listed: Listing) -> Listing:
+    """Adds how many flows of each queue wait for their steps, or for a notification. They have no event, so they are
+    in no other number of the queue. If they cannot be counted, that is logged."""
+    if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
+        return listed  # the application's database may have no table for them
+    try:
+        found = flows.counts(broker, [state.queue for state in listed.queues], ["waiting"])
+    except PostroomError as error:
+        import logging  # --help does without
+
+        log = logging.getLogger("postroom.management")
+        log.warning("the flows that wait are not counted: %s", first_line(str(error)))
+        return listed
+    for state in listed.queues:
+        state.waiting_flows = found.get(state.queue, {}).get("waiting", 0)
+    return listed
+
+
+def in_broker(
+    broker: Broker, queues: list[str], age: float = 0.0, starting: Collection[str] = (), everyone: bool = False
+) -> Listing:
+    """Returns the state of these queues, without outboxes and without the number of delayed events. For the queues in
+    ``starting`` it also asks consumers that have not subscribed yet, because they may be unable to start. If such a
+    queue has no consumer at all, that takes ``REPORT_TIMEOUT``."""
+    answers = broker.all_figures(queues, age)
+    expected = {}
+    for queue, answer in answers.items():
+        figures = NOT_MADE if isinstance(answer, MissingQueue) else answer
+        if not isinstance(figures, Figures):
+            continue
+        # A consumer that is stopping has events in hand, but is not counted.
+        if everyone or figures.consumers or figures.in_hand or (queue in starting and not figures.paused):
+            expected[queue] = figures.consumers
+    by_queue: defaultdict[str, list[WorkerReport]] = defaultdict(list)
+    silenced = ""
+    try:
+        for report in broker.reports(expected, REPORT_TIMEOUT, everyone):
+            by_queue[report.queue].append(report)
+    except BrokerError as error:
+        silenced = str(error)
+    states = [_listed(queue, answer, by_queue[queue]) for queue, answer in answers.items()]
+    return Listing([structs.replace(state, asked=state.queue in expected) for state in states], None, silenced)
+
+
+NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
+"""The numbers of a queue that does not exist yet."""
+
+
+def _listed(queue: str, answer: Figures | BrokerError, reports: list[WorkerReport]) -> ListedQueue:
+    """Combines the broker's figures for a queue with its consumers' ``reports``, which fill the gaps."""
+    if isinstance(answer, BrokerError) and not isinstance(answer, MissingQueue):
+        return ListedQueue(queue, None, str(answer))
+    figures = answer if isinstance(answer, Figures) else NOT_MADE if reports else None
+    if figures is not None:
+        if reports and figures.rate is None:
+            figures = structs.replace(figures, rate=sum(report.rate for report in reports))
+        if figures.in_hand is None and len(reports) >= figures.consumers:
+            figures = structs.replace(figures, in_hand=sum(report.in_hand for report in reports))
+        if figures.delayed is not None and figures.delayed < put_off(reports):
+            reports = [_with_fewer_postponed(report, figures.delayed / put_off(reports)) for report in reports]
+    return ListedQueue(queue, figures, reports=reports)
+
+
+def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
+    """Keeps only this share of a report's postponed events. A consumer counts them until they are due, even if
+    somebody has cancelled, purged or retried them meanwhile."""
+    if (limited := report.limited) is None:
+        return report
+    left = round(limited.put_off * share)
+    most = None if limited.most is None else min(limited.most, left + report.in_hand)
+    return structs.replace(report, limited=structs.replace(limited, put_off=left, most=most))

@@ -1,0 +1,182 @@
+"""Reads all sources, and makes the list of problems."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final, Generic, TypeVar
+
+from postroom.brokers.base import Broker
+from postroom.brokers.stream import is_stream
+from postroom.errors import PostroomError
+from postroom.operate.events import audit
+from postroom.operate.formatting import first_line
+from postroom.operate.health import run_checks
+from postroom.operate.health.listing import ListedQueue, Listing, in_broker
+from postroom.operate.queue_names import OVERDUE_NEXT, overdue
+from postroom.policy.checks import SEVERITY, CheckState, Level
+from postroom.queues import registry
+from postroom.relay.sources import sources
+from postroom.runtime.runtime import current, settings
+
+from . import flows, queues, schedules
+from .letters import Letters
+from .past import Past
+from .problem import BACKLOGS, Problem
+from .surroundings import of_surroundings
+
+MAX_AGE: Final = 15.0
+"""Seconds for which what is known about schedules and flows is used again."""
+MAX_REMOTE_AGE: Final = 25.0
+"""The same for the metrics and the surroundings on RabbitMQ, where each read needs a connection and many requests."""
+
+WITHOUT_WRITES: Final = frozenset(
+    {CheckState.NO_CONSUMERS, CheckState.NO_ANSWER, CheckState.STUCK, CheckState.SCHEDULE_LATE}
+)
+"""What follows if the broker refuses writes. These are then left out, because they would hide the cause."""
+
+T = TypeVar("T")
+
+
+class ProblemFinder:
+    """Finds the problems of an application. Keep one for as long as the process runs, because it caches what is
+    expensive to read. Only one thread may use it at a time.
+
+    If the application is imported, a queue without one of its workers is a problem only if it is abandoned. If not,
+    all queues are checked alike. ``not_checked`` says what is missing."""
+
+    def __init__(self, broker: Broker, bounds_of: run_checks.BoundsOf = run_checks.declared_bounds) -> None:
+        self._broker = broker
+        self._bounds_of = bounds_of
+        self._past = Past(broker)
+        self._letters = Letters(broker)
+        self._schedules = _Cached[schedules.Schedules](MAX_AGE)
+        self._flows = _Cached[list[Problem]](MAX_AGE)
+        age = 0.0 if broker.sees_inside else MAX_REMOTE_AGE
+        self._metrics = _Cached[None](age)
+        self._without_queue = _Cached[dict[str, int]](age)
+        self._surroundings = _Cached[list[Problem]](age)
+
+    def find(self, listed: Listing | None = None) -> list[Problem]:
+        """Returns all problems, the worst first. A source that cannot be read is a problem too, so this raises no
+        PostroomError. Pass ``listed`` if you have just read the state of all queues."""
+        found: list[Problem] = []
+        try:
+            if listed is None:
+                listed = run_checks.read(self._broker, [])
+            found += self.of_queues(listed)
+            for queue, count in self._without_queue.get(self._broker.without_queue).items():
+                if not any(each.queue == queue and each.state is CheckState.NO_QUEUE for each in found):
+                    found.append(Problem(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+        except PostroomError as error:
+            found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
+        with _reading("outbox", found):
+            statuses = run_checks.outbox([], run_checks.LATE).statuses if sources() else []
+            found += [Problem(it.level, it.state, it.queue, it.what, it.next) for it in statuses if it.level]
+        with _reading("surroundings", found):
+            reports = [report for state in listed.queues for report in state.reports] if listed else []
+            found += self._surroundings.get(lambda: of_surroundings(self._broker, reports))
+        if any(each.state is CheckState.NO_WRITES for each in found):
+            found = [each for each in found if each.state not in WITHOUT_WRITES]
+        return sorted(found, key=lambda each: (-SEVERITY.index(each.level), -each.count, each.key))
+
+    def of_queues(self, listed: Listing) -> list[Problem]:
+        """Returns only the problems of the queues and their consumers, unsorted. Raises BrokerError."""
+        states = self._complete(listed)
+        found: list[Problem] = []
+        if listed.silenced:
+            subject = run_checks.ALL_CONSUMERS
+            found.append(Problem(Level.CRITICAL, CheckState.NO_ANSWER, subject, listed.silenced, "postroom doctor"))
+        with _reading("metrics", found):
+            self._metrics.get(self._past.update)
+        with _reading("schedules", found):
+            found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
+        with _reading("flows", found):
+            found += self._flows.get(lambda: flows.waiting_too_long(self._broker, list(states)))
+        pauses: dict[str, audit.Entry] = {}
+        with _reading("audit log", found):
+            pauses = audit.pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
+        for state in states.values():
+            found += self._of_queue(state, bool(listed.silenced), pauses.get(state.queue), found)
+        for state in listed.queues:
+            if state.queue not in states:
+                found += queues.without_worker(state)
+        self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
+        return [*found, *queues.growing_memory(list(states.values()))]
+
+    def _complete(self, listed: Listing) -> dict[str, ListedQueue]:
+        """Returns the queues to check. If one has no consumer, it asks those that cannot start, which say why."""
+        assigned = registry.assignments()
+        states = {
+            state.queue: state
+            for state in listed.queues
+            if not is_stream(state.queue) and (state.queue in assigned or not assigned)
+        }
+        idle = [state for state in states.values() if not (state.asked or state.error or _is_paused(state))]
+        unasked = [state.queue for state in idle if state.queue in assigned]
+        if unasked and not listed.silenced:
+            asked = in_broker(self._broker, unasked, starting=unasked).queues
+            states |= {state.queue: state for state in asked if state.reports}
+        return states
+
+    def _of_queue(
+        self, state: ListedQueue, silenced: bool, pause: audit.Entry | None, others: Sequence[Problem]
+    ) -> list[Problem]:
+        """Returns a queue's problems with their causes, except what ``others`` already say."""
+        queue, minutes, found = state.queue, self._past.minutes(state.queue), []
+        is_broken = any(each.subject == queue and each.state is CheckState.SCHEDULE_BROKEN for each in others)
+        checked = queues.of_checks(state, self._bounds_of(queue), silenced)
+        for problem in checked:
+            if problem.state is CheckState.DEAD_LETTERS:
+                found.append(self._letters.explain(problem))
+            elif problem.state is CheckState.PAUSED:
+                found.append(queues.with_pause(problem, state, pause))
+            elif problem.state in BACKLOGS:
+                found.append(queues.with_cause(problem, self._broker, state, minutes))
+            elif not (problem.state is CheckState.FAILING and is_broken):
+                found.append(problem)
+        kinds = {problem.state for problem in checked}
+        if CheckState.FAILING not in kinds and not is_broken:
+            found += queues.failing_often(state)
+        if kinds.isdisjoint(BACKLOGS):
+            found += queues.slow(state, minutes)
+        return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
+
+
+def not_checked(broker: Broker, *, all_queues: bool = True) -> str:
+    """Returns what the list cannot cover in this process, or an empty string. ``all_queues`` is False if only certain
+    queues were asked for."""
+    gaps = []
+    if settings().app is None and not registry.assignments() and current().database is None:
+        gaps.append(
+            "schedules and the application's database were not checked, because no application is named with --app"
+        )
+    if not broker.sees_inside and not broker.queues():
+        what = "policies and queues that the application does not declare" if all_queues else "policies"
+        why = ", which does not answer or lists no queue" if settings().management else " (the setting management)"
+        gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
+    return "; ".join(gaps)
+
+
+def _is_paused(state: ListedQueue) -> bool:
+    return state.figures is not None and state.figures.paused
+
+
+class _Cached(Generic[T]):
+    def __init__(self, max_age: float) -> None:
+        self._max_age = max_age
+        self._known: tuple[float, T] | None = None
+
+    def get(self, read: Callable[[], T]) -> T:
+        if self._known is None or time.monotonic() - self._known[0] >= self._max_age:
+            self._known = time.monotonic(), read()
+        return self._known[1]
+
+
+@contextmanager
+def _reading(source: str, found: list[Problem]) -> Iterator[None]:
+    """Adds a problem to ``found`` if the block fails, so that a source that cannot be read never looks healthy."""
+    try:
+        yield
+    except PostroomError as error:
+        what = f"this cannot be read, so problems may be missing: {first_line(str(error))}"
+        found.append(Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, source, what, "postroom doctor"))

@@ -1,0 +1,195 @@
+"""Finds the problems of a queue in the broker's numbers and in the reports of its consumers."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec import structs
+
+from postroom.brokers.base import Broker
+from postroom.history.attempt import values_of
+from postroom.operate.events.audit import Entry
+from postroom.operate.formatting import clipped, counted, per_second, span, with_name
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
+from postroom.policy import checks, cut_offs
+from postroom.policy.backlog import Minute, Slowdown, causes, much_slower
+from postroom.policy.checks import SEVERITY, Bounds, CheckState, Level
+from postroom.policy.delays import is_old_pause
+from postroom.policy.failures import often_failing, together
+from postroom.policy.report import ExecutorReport, KeyShare, WorkerReport, backlog, busiest, pooled
+from postroom.printable import safe
+from postroom.queues import registry
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+from .problem import Problem, with_errors
+
+KEY_SAMPLE: Final = 200
+"""The number of ready events whose keys are counted."""
+
+
+def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Problem]:
+    """Returns what the checks ``worker`` and ``queues`` find: the queue's worst problem, and its dead letters.
+    ``silenced`` says that no consumer can be asked."""
+    found = [
+        Problem(
+            each.level, each.state, state.queue, each.what, each.next, state.queue, count=_count(state, each.state)
+        )
+        for each in judged(state, (checks.working, checks.waiting, checks.letters), bounds)
+        if each.level and not (silenced and each.state is CheckState.NO_ANSWER)
+    ]
+    letters = [each for each in found if each.state is CheckState.DEAD_LETTERS]
+    others = [each for each in found if each not in letters]
+    others.sort(key=lambda each: (-SEVERITY.index(each.level), not each.alerts))
+    errors = together([report.failures for report in state.reports]).errors
+    with_error = CheckState.FAILING, CheckState.DEAD_LETTERS
+    return [with_errors(each, errors) if each.state in with_error else each for each in (*others[:1], *letters)]
+
+
+def _count(state: ListedQueue, kind: CheckState) -> int:
+    if state.figures is None:
+        return 0
+    return state.figures.dead if kind is CheckState.DEAD_LETTERS else backlog(state.figures.ready, state.reports)
+
+
+def without_worker(state: ListedQueue) -> Iterator[Problem]:
+    """Yields a problem if a queue for which the application has no worker is abandoned. Anything else about such a
+    queue concerns the application that consumes it."""
+    if not is_abandoned(state.figures):
+        return
+    for problem in of_checks(state, Bounds(), silenced=False):
+        if problem.state is CheckState.NO_CONSUMERS:
+            what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
+            yield structs.replace(problem, level=level_without_worker(state), what=what, next=WITHOUT_WORKER_NEXT)
+
+
+def failing_often(state: ListedQueue) -> Iterator[Problem]:
+    recent = together([report.failures for report in state.reports])
+    if often_failing(recent):
+        attempts, queue = recent.consumed + recent.failed, state.queue
+        what = f"{100 * recent.failed / attempts:.0f} % of its attempts fail"
+        what += f": {recent.failed:,} of {attempts:,} in the last {span(recent.seconds)}"
+        buried = state.figures and state.figures.dead and state.figures.delayed == 0
+        command = f"postroom dead list {queue}" if buried else f"postroom peek {queue} --delayed"
+        problem = Problem(Level.WARNING, CheckState.OFTEN_FAILING, queue, what, command, queue, count=recent.failed)
+        yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
+
+
+def with_pause(problem: Problem, state: ListedQueue, pause: Entry | None) -> Problem:
+    """Adds who has paused the queue and why, and turns the problem into an old pause if it is one."""
+    assert state.figures is not None
+    age = None if pause is None else time.time() - pause.at
+    if pause is not None:
+        reason = f' ("{pause.reason}")' if pause.reason else ", without giving a reason"
+        what = f"{problem.what}: {pause.who} paused it {span(age)} ago{reason}"
+        problem = structs.replace(problem, what=what, since=pause.at)
+    if not is_old_pause(age, problem.count, state.figures.oldest):
+        return problem
+    unknown = "" if pause else f", the oldest for {span(state.figures.oldest)}; who paused it is not known"
+    return structs.replace(problem, state=CheckState.OLD_PAUSE, what=problem.what + unknown)
+
+
+def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Sequence[Minute]) -> Problem:
+    """Adds its cause to a backlog. Raises BrokerError."""
+    assert state.figures is not None
+    reports = [report for report in state.reports if not report.stopping]
+    keys = [report.busiest for report in reports if report.busiest]
+    fields = [path for queue in registry.queues() if queue.name == state.queue for path in queue.search_by]
+    if (keys or fields) and broker.sees_inside:  # elsewhere, looking at events counts as delivering them
+        keys = [report.busiest for report in reports if report.busiest and report.limited]  # with postponed events
+        keys += filter(None, _busiest(broker.peek(state.queue, KEY_SAMPLE), fields))
+    found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
+    because, private = [], ""
+    if found.flood:
+        because.append(
+            f"one key floods it, with {100 * found.flood.events / found.flood.total:.0f} % of the next events"
+        )
+        private = f"that key is {safe(clipped(found.flood.key, 200))}"
+    if found.slowdown:
+        because.append(_slower(found.slowdown))
+    if found.usual_consumers:
+        because.append(f"it has fewer consumers, {len(reports)} instead of {found.usual_consumers}")
+    if found.usual_rate is not None:
+        arriving, usual = _rates(found.arriving, found.usual_rate)
+        because.append(f"more events than usual arrive, {arriving} instead of {usual}")
+    if not because:
+        who = "its limits allow" if any(report.limited for report in reports) else "its consumers finish"
+        arriving, finishing = _rates(found.arriving, found.finishing)
+        because.append(f"more events arrive ({arriving}) than {who} ({finishing})")
+    what = f"{problem.what}, because {', and '.join(because)}"
+    command = f"postroom running {state.queue}" if found.slowdown else problem.next
+    if found.flood:
+        command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
+    return structs.replace(problem, what=what, next=command, since=found.since, private=private)
+
+
+def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:
+    """Yields the most frequent key of these events, and the most frequent value of each of these fields."""
+    yield busiest(Counter(h.key(each.headers) or h.key(each.headers, h.LIMIT_KEY) or "" for each in events))
+    values = [values_of(each.body, fields) for each in events]
+    for path in fields:
+        yield busiest(Counter(f"{path}={its[path][0]}" if its.get(path) else "" for its in values))
+
+
+def _rates(*rates: float) -> list[str]:
+    """Formats rates in the same unit, so that they can be compared."""
+    if min(rates) >= 1:
+        return [per_second(rate) for rate in rates]
+    return [f"{60 * rate:,.0f}/min" if 60 * rate >= 10 else f"{60 * rate:.2g}/min" for rate in rates]
+
+
+def slow(state: ListedQueue, minutes: Sequence[Minute]) -> Iterator[Problem]:
+    queue = state.queue
+    if found := much_slower(minutes, pooled(state.reports)[0], time.time()):
+        command = f"postroom running {queue}"
+        yield Problem(Level.WARNING, CheckState.SLOW, queue, _slower(found), command, queue, since=found.since)
+
+
+def _slower(found: Slowdown) -> str:
+    mean = f"{found.mean:,.1f} s" if found.mean >= 1 else span(found.mean)
+    since = f"since release {safe(found.release)}" if found.release else "than before"
+    times = f"{found.mean / found.usual:,.0f} times as long as usual"
+    return f"it is slower {since}: its events take {mean} each, {times}"
+
+
+def cut_off(state: ListedQueue, recorded: Sequence[cut_offs.CutOff]) -> Iterator[Problem]:
+    found = cut_offs.repeated(recorded, state.reports, time.time())
+    if not found:
+        return
+    queue, latest, longest = state.queue, found[-1], max(each.seconds for each in found)
+    event = with_name(latest.event, latest.name)
+    which = f"the event {event}" if found[0].event == latest.event else f"its events, most recently {event},"
+    needed = f"{math.ceil(latest.limit)}, its time limit" if latest.limit else "the seconds that it needs"
+    what = (
+        f"deploys have cut off {which} {len(found)} times, after up to {span(longest)} of run time, because the "
+        f"grace period is only {latest.grace:g} s: set --grace to {needed}"
+    )
+    command = f"postroom running {queue}"
+    yield Problem(Level.WARNING, CheckState.CUT_OFF, queue, what, command, queue, count=len(found), since=found[0].at)
+
+
+def growing_memory(states: Sequence[ListedQueue]) -> Iterator[Problem]:
+    """Yields one problem for the executors that serve the same queues, about the one that grows fastest."""
+    served: dict[tuple[str, int], tuple[WorkerReport, ExecutorReport, list[str]]] = {}
+    for report in (report for state in states for report in state.reports):
+        for process in report.processes:
+            if process.growth:
+                served.setdefault((report.consumer, process.pid), (report, process, []))[2].append(report.queue)
+    by_growth = sorted(served.values(), key=lambda each: each[1].growth)
+    for queues, (report, process, _) in {tuple(sorted(each[2])): each for each in by_growth}.items():
+        subject = (
+            queues[0] if len(queues) == 1 else f"executor of {queues[0]} and {counted(len(queues) - 1, 'other')}"
+        )
+        suspects = process.suspects or queues
+        work = f"while it runs events of {' or '.join(suspects)}" if process.suspects else "although it is idle"
+        what = (
+            f"the memory of executor {process.pid} grows by {60 * process.growth / 1e6:,.1f} MB a minute {work}, "
+            f"and is {(process.memory or 0) / 1e6:,.0f} MB now, in {report.consumer}"
+        )
+        if len(queues) > 1 and len(process.suspects) == 1:  # the subject names a queue that may be innocent
+            what = f"the worker of {suspects[0]} probably leaks: {what}"
+        queue = suspects[0] if len(suspects) == 1 else ""
+        yield Problem(Level.WARNING, CheckState.MEMORY_GROWS, subject, what, "postroom help memory-grows", queue)

@@ -1,0 +1,95 @@
+"""Finds problems in the surroundings of the queues: disks, databases and live servers."""
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final
+
+from postroom.brokers.base import Broker
+from postroom.brokers.finding import Hazard, low_disk
+from postroom.brokers.postgresql import open_transactions
+from postroom.consumer.shared_log import read_record
+from postroom.errors import BrokerError, OutboxError
+from postroom.live import heartbeat
+from postroom.live.send import EVENTS, TO
+from postroom.operate.events.outbox import READ_TIMEOUT
+from postroom.operate.formatting import span
+from postroom.policy.checks import CheckState, Level
+from postroom.policy.report import WorkerReport
+from postroom.relay.sources import Source, sources
+from postroom.runtime.runtime import settings
+from postroom.threads import in_background
+
+from .problem import Problem
+
+LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
+"""Seconds without a heartbeat, after which the live servers count as down."""
+LIVE_IN_USE: Final = 600.0
+"""Seconds for which a live event shows that the application needs a live server."""
+
+OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLOCKED})
+
+
+def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
+    """Returns the problems of the disks, the databases and the live server. It leaves out a broker or a database that
+    cannot be reached, because other detectors report that."""
+    hazards: list[Hazard] = []
+    live: list[Problem] = []
+    with suppress(BrokerError):
+        hazards += broker.hazards()
+        if all(each.state is not CheckState.NO_WRITES for each in hazards):  # which stops the heartbeats too
+            live += _of_live_servers(broker)
+    hazards += [low_disk(disk, "a consumer") for report in reports for disk in report.disks]
+    hazards += _of_databases()
+    return [*_problems(hazards), *live]
+
+
+def of_policies(broker: Broker) -> list[Problem]:
+    """Returns only the problems that the broker's policies cause. Raises BrokerError."""
+    return _problems(each for each in broker.hazards() if each.state in OF_POLICIES)
+
+
+def _problems(hazards: Iterable[Hazard]) -> list[Problem]:
+    # Consumers on one host report the same disk, which may also be the broker's.
+    problems: dict[str, Problem] = {}
+    for each in hazards:
+        problem = Problem(each.level, each.state, each.subject, each.what, each.mend, since=each.since)
+        problems.setdefault(problem.key, problem)
+    return list(problems.values())
+
+
+def _of_databases() -> Iterator[Hazard]:
+    """Yields the open transactions in those databases of the application that are not the broker."""
+    deadline = time.monotonic() + READ_TIMEOUT
+    for answer in [in_background(partial(_open_transactions, source)) for source in sources() if source.used]:
+        with suppress(OutboxError, TimeoutError):
+            yield from answer.result(max(0.0, deadline - time.monotonic()))
+
+
+def _open_transactions(source: Source) -> list[Hazard]:
+    if source.file is not None:
+        return []
+    with closing(source.open()) as database:
+        return open_transactions.find(database.do) if database.dialect.vendor == "postgresql" else []
+
+
+def _of_live_servers(broker: Broker) -> Iterator[Problem]:
+    current = settings()
+    if current.live_secret is None:
+        return
+    down = partial(Problem, state=CheckState.NO_LIVE_SERVER, subject="live server", next="postroom live")
+    effect = "so browsers receive no live events"
+    entry = broker.newest(heartbeat.STREAM)
+    latest, since = read_record(entry, heartbeat.Heartbeat), entry.message.published
+    if latest is None:
+        if current.live_url.startswith(":") or _sends_live_events(broker):
+            yield down(Level.WARNING, what=f"none has reported that it runs, {effect}")
+    elif latest.port is not None and time.time() - since > LIVE_SILENCE:
+        what = f"none has run for {span(time.time() - since)}, {effect}; the last was {latest.host}:{latest.port}"
+        yield down(Level.CRITICAL, what=what, since=since)
+
+
+def _sends_live_events(broker: Broker) -> bool:
+    newest = broker.newest(EVENTS).message
+    return TO in newest.headers and time.time() - newest.published < LIVE_IN_USE

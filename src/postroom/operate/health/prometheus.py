@@ -1,0 +1,168 @@
+"""All numbers in Prometheus's text format: https://prometheus.io/docs/instrumenting/exposition_formats/"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate
+from typing import Final
+
+from postroom.brokers.base import Broker, Figures
+from postroom.consumer.metrics_records import BOUNDS, Counts, Outcomes
+from postroom.errors import BrokerError
+from postroom.operate.events import outbox
+from postroom.operate.events.outbox import Outbox
+from postroom.printable import safe
+from postroom.relay.sources import sources
+from postroom.runtime.runtime import settings
+
+from . import run_checks
+from .listing import ListedQueue, Listing, listing, with_flows
+from .metrics import MetricsReader
+from .problems import Problem, ProblemFinder
+
+KIND: Final = "text/plain; version=0.0.4; charset=utf-8"
+"""The content type."""
+
+OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped")
+
+Samples = Iterable[tuple[Mapping[str, str], float | None]]
+"""Labels, and the value. None: it is unknown, so the sample is left out."""
+
+
+def read(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
+    """All numbers now. While the broker is away, only the problems, the outboxes and live connections. Raises
+    PostroomError if no queue is known."""
+    outboxes = outbox.look(sources())
+    try:
+        listed = with_flows(broker, listing(broker, [], outboxes))
+    except BrokerError:
+        listed = Listing([], None)
+    up = listed.delayed is not None or any(state.figures for state in listed.queues)
+    parts = [_family("broker_up", "gauge", "1 if the broker answers, and 0 if not.", [({}, int(up))])]
+    if up:
+        parts += [
+            *_now(listed),
+            *_since_midnight(history.today()),
+            *_by_name(history.today_by_name()),
+        ]
+    parts.append(problems(finder.find(listed if up else None)))
+    parts += _in_outboxes(outboxes)
+    if settings().live_secret is not None:
+        measures = run_checks.live([("127.0.0.1", settings().live_port)]).measures
+        clients = [({"server": each.label.removesuffix(" clients")}, each.value) for each in measures]
+        parts.append(_family("live_connections", "gauge", "Browsers connected to the live server.", clients))
+    return "".join(parts)
+
+
+def _now(listed: Listing) -> Iterator[str]:
+    """Yields the gauges that come from the broker and the consumers."""
+
+    def gauge(name: str, help: str, value: Callable[[ListedQueue, Figures], float | None]) -> str:
+        samples = [
+            ({"queue": each.queue}, value(each, each.figures)) for each in listed.queues if each.figures is not None
+        ]
+        return _family(name, "gauge", help, samples)
+
+    yield gauge("ready_events", "Events that wait in the queue.", lambda _, figures: figures.ready)
+    yield gauge("in_hand_events", "Events that consumers hold.", lambda _, figures: figures.in_hand)
+    yield gauge("put_off_events", "Events that the queue's limits have postponed.", lambda state, _: state.put_off)
+    yield gauge("dead_letters", "Dead letters.", lambda _, figures: figures.dead)
+    yield gauge("waiting_flows", "Flows that wait for steps or a notification.", lambda state, _: state.waiting_flows)
+    yield gauge("oldest_event_age_seconds", "Age of the oldest waiting event.", lambda _, figures: figures.oldest)
+    yield gauge("clear_seconds", "Time until the queue is empty, if nothing new comes.", lambda state, _: state.clear)
+    yield gauge(
+        "longest_running_seconds",
+        "For how long the event that was started first has run; 0 if none runs.",
+        lambda state, _: state.running.seconds if state.running else 0,
+    )
+    yield gauge("consumers", "Consumers of the queue.", lambda _, figures: figures.consumers)
+    yield gauge(
+        "executors",
+        "Processes that run the queue's worker.",
+        lambda state, _: sum(report.executors for report in state.reports),
+    )
+    yield gauge("paused", "1 if the queue is paused, and 0 if not.", lambda _, figures: int(figures.paused))
+    delayed = [({"queue": each.queue}, each.figures.delayed) for each in listed.queues if each.figures is not None]
+    if all(value is None for _, value in delayed):  # RabbitMQ knows only the sum
+        delayed = [({}, listed.delayed)]
+    yield _family("delayed_events", "gauge", "Events that are not due yet.", delayed)
+
+
+def problems(found: list[Problem]) -> str:
+    """Returns the metric ``postroom_problem``. Problems with the same labels share a sample."""
+    kinds = dict.fromkeys((each.subject, each.state.value, each.level.name.lower()) for each in found)
+    samples = [({"queue": subject, "state": state, "severity": level}, 1) for subject, state, level in kinds]
+    return _family("problem", "gauge", "1 for each problem that the dashboard and postroom doctor show.", samples)
+
+
+def _since_midnight(today: Mapping[str, Counts]) -> Iterator[str]:
+    """Yields the consumers' counters and histograms. Every process that reads them gets the same numbers."""
+    attempts = [
+        ({"queue": queue, "outcome": outcome}, getattr(counts, outcome))
+        for queue, counts in today.items()
+        for outcome in OUTCOMES
+    ]
+    yield _family("attempts_total", "counter", "Attempts to consume an event, by their outcome.", attempts)
+    took = {queue: (counts.durations, counts.seconds) for queue, counts in today.items()}
+    yield _histogram("consume_seconds", "How long workers took for an event.", took)
+    waited = {queue: (counts.waits, counts.waited) for queue, counts in today.items()}
+    yield _histogram("wait_seconds", "Time from the publish to the start.", waited)
+    started = [({"queue": queue}, counts.started) for queue, counts in today.items()]
+    yield _family("executors_started_total", "counter", "Executors that were started.", started)
+    died = [({"queue": queue}, counts.died) for queue, counts in today.items()]
+    yield _family("executors_died_total", "counter", "Executors that ended without being told to.", died)
+
+
+def _by_name(today: Mapping[str, Mapping[str, Outcomes]]) -> Iterator[str]:
+    """Yields the counters of the events that have a name. They have no histograms, which need many series."""
+    named = [({"queue": queue, "name": name}, counts) for queue in today for name, counts in today[queue].items()]
+    attempts = [(labels | {"outcome": each}, getattr(counts, each)) for labels, counts in named for each in OUTCOMES]
+    yield _family("named_attempts_total", "counter", "Attempts by the event's name and their outcome.", attempts)
+    took = [(labels, counts.seconds) for labels, counts in named]
+    yield _family("named_consume_seconds_total", "counter", "The run time of consumed events, by name.", took)
+
+
+def _in_outboxes(outboxes: list[Outbox]) -> Iterator[str]:
+    known = [each for each in outboxes if not each.error]
+    waiting = [
+        ({"database": each.name, "queue": queue}, events)
+        for each in known
+        for queue, events in sorted(each.waiting.items())
+    ]
+    depths = [(labels, events.depth) for labels, events in waiting]
+    yield _family("outbox_events", "gauge", "Events that wait in the outbox.", depths)
+    ages = [({"database": each.name}, each.age() or 0) for each in known]
+    yield _family("outbox_oldest_age_seconds", "gauge", "For how long the oldest event has waited there.", ages)
+    relays = [({"database": each.name}, each.relays) for each in known]
+    yield _family("relays", "gauge", "Relays that empty the outbox.", relays)
+
+
+def _family(name: str, kind: str, help: str, samples: Samples) -> str:
+    lines = [f"postroom_{name}{_labels(labels)} {value}\n" for labels, value in samples if value is not None]
+    return _head(name, kind, help) + "".join(lines) if lines else ""
+
+
+def _histogram(name: str, help: str, queues: Mapping[str, tuple[list[int], float]]) -> str:
+    """Formats a histogram. ``queues`` has each queue's bucket counts, and the sum of its values."""
+    lines = [_head(name, "histogram", help)] if queues else []
+    for queue, (buckets, total) in queues.items():
+        for bound, count in zip([*map("{:g}".format, BOUNDS), "+Inf"], accumulate(buckets), strict=True):
+            lines.append(f"postroom_{name}_bucket{_labels({'queue': queue, 'le': bound})} {count}\n")
+        lines.append(f"postroom_{name}_sum{_labels({'queue': queue})} {total}\n")
+        lines.append(f"postroom_{name}_count{_labels({'queue': queue})} {sum(buckets)}\n")
+    return "".join(lines)
+
+
+def _head(name: str, kind: str, help: str) -> str:
+    return f"# HELP postroom_{name} {help}\n# TYPE postroom_{name} {kind}\n"
+
+
+def _labels(labels: Mapping[str, str]) -> str:
+    escaped = [f'{name}="{_label(value)}"' for name, value in labels.items()]
+    return f"{{{','.join(escaped)}}}" if escaped else ""
+
+
+def _label(value: str) -> str:
+    """Escapes a label's value. The format has escapes only for line ends, quotes and backslashes."""
+    return "\n".join(map(safe, value.split("\n"))).translate(_ESCAPES)
+
+
+_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})

@@ -1,0 +1,284 @@
+"""``postroom check``: reads the numbers of the broker, the consumers, the outboxes and the live servers, and
+describes their state."""
+
+import http.client
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final
+
+from msgspec import Struct, structs
+
+from postroom.brokers.base import Broker, Figures
+from postroom.brokers.stream import is_stream
+from postroom.errors import BrokerError, PostroomError
+from postroom.operate.events.outbox import NOTHING, Outbox, by_queue, look
+from postroom.operate.formatting import counted
+from postroom.operate.queue_names import OVERDUE_NEXT, check, known, overdue
+from postroom.policy import checks
+from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.queues import registry
+from postroom.relay.sources import sources
+
+from .check_texts import describe
+from .listing import REPORT_TIMEOUT, ListedQueue, Listing, in_broker, with_flows
+
+LATE = (30.0, 120.0)
+"""Seconds in the outbox from which an event is a warning, and critical."""
+
+SAMPLE_AGE: Final = 10.0
+"""Seconds for which the figures of queues without a worker may be old, so that RabbitMQ is not asked for each one."""
+
+WITHOUT_WORKER_NEXT: Final = "postroom help no-consumers"
+
+ALL_CONSUMERS = "all consumers"
+"""The subject of the status that says that no consumer can be asked."""
+
+BoundsOf = Callable[[str], Bounds]
+"""Returns the bounds of a queue."""
+
+
+class Status(Struct, frozen=True):
+    """The state of one queue, outbox or live server. ``next``: the command that shows more or solves the problem.
+    ``cause``: what the list of problems adds to ``what``."""
+
+    level: Level
+    state: CheckState
+    queue: str
+    what: str
+    next: str = ""
+    cause: str = ""
+
+
+class Measure(Struct, frozen=True):
+    """A metric for graphs. ``bounds``: its thresholds for a warning, and for critical."""
+
+    label: str
+    value: float | None
+    unit: str = ""
+    bounds: tuple[float, float] | None = None
+
+
+class CheckResult(Struct):
+    """The result of a check. ``fine``: the summary if everything is OK; by default the number of queues."""
+
+    statuses: list[Status]
+    measures: list[Measure]
+    fine: str = ""
+
+    @property
+    def level(self) -> Level:
+        """The worst level of all statuses."""
+        return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
+
+
+def read(broker: Broker, queues: list[str]) -> Listing:
+    """Returns the state of these queues, or of all that have a worker or are abandoned. Raises BrokerError if the
+    broker cannot be reached, and UnknownQueue."""
+    for queue in queues:
+        check(broker, queue)
+    broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
+    assigned = registry.assignments()
+    if queues or not assigned:
+        names = queues or known(broker)
+        return in_broker(broker, names, starting=names)
+    others = [name for name in known(broker) if name not in assigned and not is_stream(name)]
+    sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
+    names = [*assigned, *(name for name, its in sampled.items() if is_abandoned(its))]
+    listed = in_broker(broker, names, starting=names)
+    listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
+    return listed
+
+
+def is_abandoned(figures: Figures | BrokerError | None) -> bool:
+    """Returns whether old events wait for no consumer, which is a problem even if the queue has no known worker."""
+    return isinstance(figures, Figures) and checks.abandoned(
+        figures.ready, figures.oldest, figures.consumers, figures.paused
+    )
+
+
+def level_without_worker(state: ListedQueue) -> Level:
+    """Returns the level of an abandoned queue. It is only a warning if the broker does not know the events' age,
+    because another program may be about to take them."""
+    return Level.WARNING if state.figures is None or state.figures.oldest is None else Level.CRITICAL
+
+
+def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bounds_of: BoundsOf) -> CheckResult:
+    """Checks what ``read`` has returned for ``queues``. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
+    BrokerError."""
+    outcome, assigned = CheckResult([], []), registry.assignments()
+    for state in with_flows(broker, listed).queues:
+        bounds = bounds_of(state.queue)
+        for status in judged(state, JUDGES[what], bounds):
+            if listed.silenced and status.state is CheckState.NO_ANSWER:
+                status = Status(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
+            if status.state is CheckState.NO_CONSUMERS and not queues and assigned and state.queue not in assigned:
+                status = structs.replace(status, level=level_without_worker(state), next=WITHOUT_WORKER_NEXT)
+            outcome.statuses.append(status)
+        if state.figures is not None:
+            outcome.measures += _measures(what, state, state.figures, bounds)
+    missing = {state.queue for state in listed.queues if state.figures is None}
+    for queue, count in broker.without_queue().items():
+        if queue not in missing and (not queues or queue in queues):
+            outcome.statuses.append(Status(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+    if not outcome.statuses:
+        nothing = "none is declared and the broker has none"
+        outcome.statuses.append(
+            Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+        )
+    return outcome
+
+
+Judge = Callable[[Seen, Bounds], Judgement]
+
+JUDGES: Final[dict[str, Sequence[Judge]]] = {
+    "consumers": (lambda seen, _: checks.consumers(seen),),
+    "queues": (checks.waiting, checks.letters),
+    "worker": (checks.working,),
+}
+
+
+def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Status]:
+    """Returns a queue's status from the first judge, and from each further judge that finds a problem."""
+    if state.error is not None:
+        return [Status(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
+    if state.figures is None:
+        what = "it does not exist in the broker, so nobody consumes it"
+        command = f"postroom process_queue --queue {state.queue}"
+        return [Status(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
+    at_work = [each for each in state.reports if not each.stopping]
+    stopping = [each for each in state.reports if each.stopping]
+    figures = state.figures
+    seen = Seen(figures.ready, figures.consumers, figures.dead, figures.paused, at_work, stopping, figures.delayed)
+    first, *others = (judge(seen, bounds) for judge in judges)
+    statuses = []
+    for each in (first, *(other for other in others if other.level)):
+        what, command = describe(state.queue, seen, each, bounds)
+        if state.waiting_flows and each is first:
+            what += f"; {counted(state.waiting_flows, 'waiting flow')}"
+        statuses.append(Status(each.level, each.state, state.queue, what, command if each.level else ""))
+    return statuses
+
+
+def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -> list[Measure]:
+    queue = state.queue
+    if what == "consumers":
+        return [Measure(f"{queue} consumers", figures.consumers)]
+    if what == "queues":
+        return [
+            Measure(f"{queue} ready", figures.ready),
+            Measure(f"{queue} clear", state.clear, "s", bounds.steady),
+            Measure(f"{queue} dead", figures.dead),
+        ]
+    return [
+        Measure(f"{queue} answering", len(state.reports)),
+        Measure(f"{queue} rate", sum(report.rate for report in state.reports if not report.stopping)),
+        Measure(f"{queue} running", state.running.seconds if state.running else 0.0, "s"),
+    ]
+
+
+def declared_bounds(queue: str) -> Bounds:
+    assignment = registry.assignments().get(queue)
+    return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
+
+
+def all_of(queues: list[str]) -> str:
+    """Returns the subject for a status that concerns these queues, or all queues."""
+    names = queues or [queue.name for queue in registry.queues()]
+    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
+
+
+def worst_first(statuses: Iterable[Status]) -> list[Status]:
+    return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
+
+
+def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
+    """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
+    is like ``LATE``. Raises PostroomError if there is no outbox."""
+    places = sources()
+    if not places:
+        raise PostroomError(
+            "this application has no outbox: outside Django, the setting outbox must name a function that opens a "
+            "connection to the database"
+        )
+    outboxes = look(places)
+    statuses = [status for each in outboxes for status in _in_outbox(each, queues, late)]
+    waiting = sum(waits.depth for each in outboxes for waits in each.waiting.values())
+    measures = list(_outbox_measures(outboxes, queues, late))
+    relays = max((each.relays for each in outboxes if each.relays is not None), default=None)
+    return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
+
+
+def live(places: list[tuple[str, int]]) -> CheckResult:
+    """Checks that the live servers at these hosts and ports answer, and are connected to the broker."""
+    outcome = CheckResult([], [])
+    clients = 0
+    for host, port in places:
+        about = f"live server {host}:{port}"
+        connection = http.client.HTTPConnection(host, port, timeout=REPORT_TIMEOUT)
+        try:
+            connection.request("GET", "/live/health")
+            answer = connection.getresponse()
+            connected = int(json.loads(answer.read())["clients"])
+        except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
+            what = f"it does not answer as one ({error or type(error).__name__})"
+            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
+            continue
+        finally:
+            connection.close()
+        if answer.status == 503:
+            what = "it has lost the broker, and tries to reconnect"
+            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
+        else:
+            outcome.statuses.append(Status(Level.OK, CheckState.FINE, about, counted(connected, "client")))
+        outcome.measures.append(Measure(f"{host}:{port} clients", connected))
+        clients += connected
+    outcome.fine = counted(clients, "client")
+    return outcome
+
+
+def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Status]:
+    about = f"outbox of {outbox.name}"
+    if outbox.error:
+        level, state = (
+            (Level.WARNING, CheckState.NO_TABLES) if outbox.make else (Level.CRITICAL, CheckState.NO_DATABASE)
+        )
+        yield Status(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
+        return
+    waiting = [each for name, each in outbox.waiting.items() if not queues or name in queues]
+    for each in waiting:
+        waited = each.age
+        judged = checks.outbox(waited, outbox.relays, late)
+        bound = late[judged.level is Level.CRITICAL and judged.state is CheckState.OUTBOX_LATE]
+        what = f"{counted(each.depth)} in the {about}, the oldest for {waited:,.0f} s"
+        if waited > bound:
+            what += f", above {bound:,.0f} s"
+        command = "postroom doctor"
+        if outbox.relays == 0:
+            what, command = f"{what}, and no relay runs", "postroom relay"
+        yield Status(judged.level, judged.state, each.queue, what, command if judged.level else "")
+    if not waiting:
+        judged = checks.outbox(None, outbox.relays, late)
+        if judged.level:
+            what = "nothing waits, but no relay runs that would publish the events of a killed process"
+            yield Status(judged.level, judged.state, about, what, "postroom relay")
+        else:
+            yield Status(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
+
+
+def _outbox_measures(outboxes: list[Outbox], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
+    known = [each for each in outboxes if not each.error]
+    if known:
+        # Also of queues with no waiting event, so that graphs have no holes.
+        waits = by_queue(known)
+        for name in queues or sorted({queue.name for queue in registry.queues()} | set(waits)):
+            waiting = waits.get(name, NOTHING)
+            yield Measure(f"{name} depth", waiting.depth)
+            yield Measure(f"{name} lag", waiting.age, "s", late)
+    for each in known:
+        yield Measure(f"{each.name} relays", each.relays)
+
+
+def _running(relays: int | None) -> str:
+    if relays is None:
+        return ""
+    return ", 1 relay runs" if relays == 1 else f", {relays:,} relays run"

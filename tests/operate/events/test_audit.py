@@ -1,0 +1,38 @@
+"""Who has done what."""
+
+import json
+import logging
+from pathlib import Path
+
+import pytest
+
+from postroom.brokers.connect import connect
+from postroom.operate.events import audit
+from tests.project import Project
+
+
+def test_changes_are_recorded_and_a_pause_is_known_until_its_end(project: Project) -> None:
+    project.environment["SUDO_USER"] = "grace"
+    project.ok("publish", project.invites, '{"email":"ada@example.com","team":7}')
+    project.ok("pause", project.invites, "--reason", "the mail server is down")
+    broker = connect(project.broker)
+    try:
+        pause = audit.pauses(broker, [project.invites, "other"])[project.invites]
+        assert (pause.who, pause.via, pause.reason) == ("grace", "command", "the mail server is down")
+        project.ok("resume", project.invites)
+        assert audit.pauses(broker, [project.invites]) == {}
+        assert audit.entries(broker, 9, "other") == []
+    finally:
+        broker.close()
+    lines = project.ok("audit", project.invites, "--json")
+    assert [json.loads(line)["action"] for line in lines.splitlines()] == ["publish", "pause", "resume"]
+    assert "ada@" not in lines
+
+
+def test_a_change_that_cannot_be_recorded_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "broken.db").write_text("This is no database. " * 100)
+    broker = connect(f"sqlite:///{tmp_path}/broken.db")
+    with caplog.at_level(logging.WARNING):
+        audit.record(broker, audit.Actor("grace", "command"), "pause", "mails", "paused mails")
+    broker.close()
+    assert "grace has paused mails, but the audit log could not record it" in caplog.text

@@ -1,0 +1,20 @@
+"""Requeueing a dead letter with another payload."""
+
+from postroom import Queue, configure
+from postroom.operate.events.dead import replace
+from postroom.runtime import runtime
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+
+
+def test_an_urgent_event_is_urgent_with_another_payload() -> None:
+    known = runtime.swap(runtime.current().copy())
+    Queue("orders")
+    configure(broker="memory://replaced")
+    broker = runtime.broker()
+    urgent = Message("1", b"1", {h.URGENT: True, "mine": 1}, 0.0)
+    replace(broker, "orders", urgent, "2")
+    (event,) = broker.peek("orders", 9)
+    assert (event.body, event.headers) == (b"2", {h.URGENT: True, "mine": 1})
+    configure()
+    runtime.swap(known)

@@ -1,0 +1,201 @@
+"""Erasing a person."""
+
+import json
+import sqlite3
+import time
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pika
+import pytest
+from msgspec import structs
+
+from postroom import Bury, Queue, Run, assign_queue, flow, list_flows, queue_json_publish
+from postroom.brokers.base import EventState
+from postroom.brokers.connect import connect
+from postroom.brokers.session import Delivery
+from postroom.history.recorder import WRITE_INTERVAL, Kept, Recorder
+from postroom.history.store import HistoryStore, store_of
+from postroom.matching import Value
+from postroom.operate.events.contents import kept_rows
+from postroom.operate.events.erase import erase
+from postroom.operate.events.search import Query, search
+from postroom.runtime.runtime import broker
+from postroom.testing.room import Room
+from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
+from tests.project import PATIENT_FLUSH, Project
+
+from .test_outbox import Shop
+
+PEOPLE = ("ada@example.com", "nada@example.com", "ada@example.com.au")
+
+
+def events() -> list[Message]:
+    return [Message(new_id(), json.dumps({"to": each}).encode(), {}, time.time()) for each in PEOPLE]
+
+
+def test_one_person_is_erased_from_all_queues_and_nobody_else(project: Project, request) -> None:
+    if project.broker.startswith("amqp"):  # the search would also find the events of other tests
+        project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")
+    queue = project.idle
+    with closing(connect(project.broker)) as its:
+        its.publish(queue, events(), 0, PATIENCE)
+        its.publish(queue, events(), 3600, PATIENCE)
+        in_error = Message(new_id(), b"7", {h.REASON: "it failed: no mailbox <Ada@example.com>"}, 1.0)
+        its.add_dead(queue, [*events(), in_error])
+    expected = {f"ready events of {queue}": 1, f"delayed events of {queue}": 1, f"dead letters of {queue}": 2}
+    assert json.loads(project.ok("erase", PEOPLE[0], "--dry-run", "--json"))["found"] == expected
+    assert "Erase 4 items" in project.on_terminal("erase", PEOPLE[0], typed="n\n").out
+    done = project.command("erase", PEOPLE[0], "--yes", "--json", "--reason", f"{PEOPLE[0]} has asked")
+    assert (done.status, json.loads(done.out)["erased"]) == (0, expected)
+    left = [
+        json.loads(line)["payload"]["to"] for line in project.command("search", "ada*", "--json").out.splitlines()
+    ]
+    assert left.count(PEOPLE[0]) == 0
+    assert left.count(PEOPLE[2]) == 3
+    assert project.look(queue).dead == 2
+    assert "[erased] has asked" in project.ok("audit")
+
+
+@pytest.mark.rabbitmq
+def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_vhost: str) -> None:
+    """An event that was delivered twice would run in isolation."""
+    with closing(connect(rabbit_vhost)) as its:
+        Queue("read_once")
+        its.publish("read_once", sent := events(), 0, PATIENCE)
+        assert erase(its, Value(PEOPLE[0]), delete=True).counts == {"ready events of read_once": 1}
+    with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
+        channel = connection.channel()
+        left = [channel.basic_get("read_once", auto_ack=True)[1] for _ in sent[1:]]
+    assert [each.message_id for each in left] == [each.id for each in sent[1:]]
+    assert max(each.headers.get("x-delivery-count", 0) for each in left) <= 1
+
+
+def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    queues = tmp_path / "shop" / "queues.py"
+    queues.write_text(queues.read_text().replace("max_attempts=1", 'search_by=["email"], keep_details=True'))
+    shop.ok("relay", "--create-tables")
+    lines = "".join(json.dumps({"email": each, "team": 1}) + "\n" for each in PEOPLE)
+    shop.ok("publish", shop.invites, stdin=lines)
+    shop.prelude = PATIENT_FLUSH
+    shop.consume_until(lambda: shop.empty(shop.invites))
+    shop.commit(shop.invites, [0])
+    shop.ok("pause", shop.invites, "--reason", f"{PEOPLE[0]} gets too many")
+    assert json.loads(shop.ok("erase", PEOPLE[0], "--yes", "--json"))["erased"] == {
+        "events in the outbox in shop:connect": 1,
+        f"attempts in the history of {shop.invites}": 1,
+        "mentions in the audit log": 1,
+    }
+    assert [len(shop.command("search", each, "--json").out.splitlines()) for each in PEOPLE] == [0, 1, 1]
+    with closing(sqlite3.connect(tmp_path / "postroom.db")) as database:
+        assert b"ada@" not in b"".join(body for (body,) in database.execute("SELECT body FROM results"))
+    assert "name its field" in shop.command("erase", "1", "--yes").err
+
+
+def test_an_attempt_that_a_consumer_has_not_written_yet_is_erased(
+    own_registry: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sleep(seconds: float) -> None:
+        """Lasts until the next write, which a busy machine may delay."""
+        assert seconds > WRITE_INTERVAL
+        eventually(store.find)
+
+    monkeypatch.setattr("postroom.operate.events.erase.time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
+        store = store_of(its)
+        recorder = Recorder(store, {"mails": Kept(details=True)}, "")
+        try:
+            eventually(lambda: any(gap.kind == "pending" for gap in store.gaps()))
+            recorder.record([Delivery("mails", events()[0], 0, None)], 0.1, "consumed")
+            erase(its, Value(PEOPLE[0]), delete=True)
+        finally:
+            recorder.close(PATIENCE)
+        assert [each.payload for each in store.find()] == [None]
+
+
+def test_an_event_whose_attempt_fails_during_the_search_is_erased(
+    own_registry: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
+        its.declare("mails")
+        browse, all_figures = its.browse, its.all_figures
+
+        def with_consumer(queues):
+            return {name: structs.replace(each, consumers=1) for name, each in all_figures(queues).items()}
+
+        def after_a_failure(queue, state, visit):
+            if queue == "mails" and state is EventState.READY:
+                its.publish("mails", events(), 3600, PATIENCE)
+            browse(queue, state, visit)
+
+        monkeypatch.setattr(its, "all_figures", with_consumer)
+        monkeypatch.setattr(its, "browse", after_a_failure)
+        assert erase(its, Value(PEOPLE[0]), delete=True).counts == {"delayed events of mails": 1}
+        assert its.delayed() == 2
+
+
+def address_of(customer: int) -> str:
+    return PEOPLE[customer]
+
+
+def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None, postroom: Room) -> None:
+    @assign_queue("lookups", keep_results=3600)
+    def look_up(customer: int) -> str:
+        return address_of(customer)
+
+    @flow("shop")
+    def order(run: Run, event: list[int]) -> None:
+        run.step(address_of, event[0])
+        if event[1]:
+            raise Bury("sold out")
+        run.wait_for("paid")
+
+    for customer in (0, 1):
+        queue_json_publish("lookups", customer)
+        for dies in (0, 1):
+            queue_json_publish("shop", [customer, dies], event_id=f"order-{customer}-{dies}")
+    postroom.drain(raises=False)
+    hits = search(broker(), Query(PEOPLE[0]), 9, PATIENCE).hits
+    assert [(hit.id, hit.label) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "flow waiting")]
+    report = erase(broker(), Value(PEOPLE[0]), delete=True)
+    assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}
+    assert any("1 flow of shop must end first" in each for each in report.left)
+    postroom.drain(raises=False)
+    assert not any("flow" in each for each in erase(broker(), Value(PEOPLE[0]), delete=True).left)
+    assert sorted(each.id for each in list_flows("shop")) == ["order-1-0", "order-1-1"]
+    assert broker().figures("shop").dead == 1
+    table = broker().results
+    assert table is not None
+    stored = b"".join(each.row.body for each in kept_rows(table))
+    assert (stored.count(b'"ada@'), stored.count(b'"nada@')) == (0, 3)
+
+
+def test_it_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_held(simulated):
+    simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
+    simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2)
+    (left,) = erase(simulated.broker, Value("ada-4711"), delete=True).left
+    assert "keeps a hash of the value" in left
+
+
+def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simulated, monkeypatch):
+    """Until its first write, which takes a while here, the history does not know that a consumer buffers attempts."""
+    append = HistoryStore.append
+    monkeypatch.setattr(HistoryStore, "append", lambda *arguments: time.sleep(0.3) or append(*arguments))
+    monkeypatch.setenv("POSTROOM_HISTORY", f"sqlite:///{simulated.folder}/history.db")
+    simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
+    consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2, seconds=1)
+    assert "pending" not in [gap.kind for gap in store_of(simulated.broker).gaps()]
+    report = erase(simulated.broker, Value("ada-4711"), delete=True)
+    assert report.left == []
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("orders"))
+    assert simulated.stop(consumer) == 0
+    assert len(store_of(simulated.broker).find(value="other")) == 1
+    assert store_of(simulated.broker).find(value="ada-4711") == []
+    assert erase(simulated.broker, Value("ada-4711"), delete=False).counts == {}

@@ -1,0 +1,329 @@
+"""Where flows stand."""
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from postroom import (
+    Bury,
+    EventCancelled,
+    Run,
+    StepFailed,
+    cancel_event,
+    event_status,
+    flow,
+    idempotency_key,
+    list_flows,
+    notify_flow,
+    queue_json_publish,
+    rewind_flow,
+)
+from postroom.brokers.base import Broker
+from postroom.brokers.connect import connect
+from postroom.errors import PostroomError, UnknownQueue
+from postroom.extensions.flows.machine import Buried, Delivered, Suspends
+from postroom.extensions.flows.record import Suspension
+from postroom.extensions.flows.store import FlowStore
+from postroom.extensions.results.states import StepState
+from postroom.operate.events import flows
+from postroom.operate.events.flow_details import Step, look, outcome
+from postroom.operate.events.flows import Flow
+from postroom.operate.health.listing import ListedQueue, Listing, with_flows
+from postroom.runtime import runtime
+from postroom.runtime.runtime import broker
+from postroom.testing.room import Room
+from postroom.wire import headers as h
+from postroom.wire.message import Message
+from testbed.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def _own_queues() -> Iterator[None]:
+    snapshot = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(snapshot)
+
+
+def pay(order: str) -> str:
+    return f"{order} is paid"
+
+
+def pack(part: int) -> int:
+    if part == 2:
+        try:
+            raise LookupError("no part 2")
+        except LookupError as error:
+            raise Bury("sold out") from error
+    return part
+
+
+def found(event: str) -> Flow:
+    its = flows.find(broker(), "shop", event)
+    assert its is not None
+    return its
+
+
+def steps(event: str) -> dict[str, Step]:
+    its = look(broker(), "shop", event)
+    assert its is not None
+    return {step.name: step for step in its.steps}
+
+
+def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.step(pay, order)
+        run.wait_for("paid", timeout=60)
+        try:
+            run.wait_for("seen", timeout=60)
+        except TimeoutError:
+            run.sleep(days=1)
+        try:
+            run.each(pack, [1, 2, 3])
+        except StepFailed:
+            run.wait_for("<b>")
+        run.each(pack, [1, 2, 3])
+
+    event = queue_json_publish("shop", "a", event_id="order-7")
+    notify_flow("shop", event, "paid", 7)
+    notify_flow("shop", event, "gift")
+    postroom.drain()
+    told = steps(event)
+    assert outcome(told["wait_for paid"]) == "notification paid, 7"
+    assert set(told) == {
+        "pay",
+        "wait_for paid",
+        "notification gift",
+        "wait_for seen",
+        "sleep",
+        "pack",
+        "wait_for <b>",
+    }
+    assert (told["wait_for <b>"].state, told["wait_for <b>"].until) == ("begun", None)
+    assert told["pay"].result == '"a is paid"'
+    assert (told["wait_for seen"].state, told["wait_for seen"].error) == ("failed", "TimeoutError")
+    parts = told["pack"]
+    assert (parts.state, parts.done, parts.items, parts.error) == ("failed", 3, 3, "LookupError: no part 2")
+    assert 'raise LookupError("no part 2")' in parts.traceback
+    assert (found(event).state, found(event).notification) == ("waiting", "<b>")
+    assert flows.counts(broker(), ["shop", "other"]) == {"shop": {"waiting": 1}}
+
+    notify_flow("shop", event, "<b>")
+    postroom.drain(raises=False)
+    assert (found(event).state, found(event).error) == (
+        "dead",
+        "it failed: StepFailed: step 'pack#2' failed: LookupError: no part 2",
+    )
+    assert outcome(parts) == "3 of 3, 1 failed: LookupError: no part 2"
+    assert (steps(event)["pack#2"].state, outcome(steps(event)["pack#2"])) == ("failed", "3 of 3, 1 failed")
+
+
+def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        try:
+            run.wait_for_any("paid", "declined", timeout=3600)
+        except EventCancelled:
+            run.wait_for("refunded")
+
+    event = queue_json_publish("shop", "a")
+    postroom.drain(timeouts=False)
+    assert found(event).notifications == ["paid", "declined"]
+    assert found(event).until == pytest.approx(broker().clock() + 3600, abs=60)
+    assert flows.summary(found(event)).startswith("notification paid or declined, until 2")
+
+    assert cancel_event("shop", event)
+    assert flows.summary(found(event)) == "cancelled, and has yet to compensate; about to continue"
+    assert (found(event).notifications, found(event).until) == ([], None)
+    postroom.drain(timeouts=False)
+    assert flows.summary(found(event)) == "cancelled, and has yet to compensate; notification refunded"
+    assert {name: (step.state, step.until) for name, step in steps(event).items()} == {
+        "wait_for declined, paid": ("cancelled", None),
+        "wait_for refunded": ("begun", None),
+    }
+    notify_flow("shop", event, "refunded")
+    postroom.drain()
+    assert (found(event).state, found(event).cancelling) == ("cancelled", False)
+
+
+def test_only_the_current_turn_is_shown(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        if run.patched("receipts"):
+            run.step(partial(pay, order))
+        run.each(partial(pack), [1])
+        run.restart(run.wait_for("next"))
+
+    event = queue_json_publish("shop", "a")
+    for order in "bc":
+        notify_flow("shop", event, "next", order)
+    postroom.drain()
+    assert found(event).turn == 2
+    assert {name: (step.function, outcome(step)) for name, step in steps(event).items()} == {
+        "patched receipts@2": ("", "takes the new code"),
+        "partial@2": (f"{__name__}:pay", '"c is paid"'),
+        "each@2": (f"{__name__}:pack", "1 of 1"),
+        "wait_for next@2": ("", ""),
+    }
+
+
+def test_a_leftover_timer_does_not_hide_the_dead_letter(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.step(pack, 2)
+
+    event = queue_json_publish("shop", "a")
+    postroom.drain(raises=False)
+    broker().publish("shop", [Message(event, b'"a"', {h.RUNNER: "earlier/timer"}, 1.0)], 3600, 30)
+    its = look(broker(), "shop", event)
+    assert (its.flow.state, its.event.state, event_status("shop", event).state) == ("dead", "dead", "dead")
+
+
+def test_flows_are_listed_by_state(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, part: int) -> None:
+        run.step(pack, part)
+        if part > 2:
+            run.wait_for("paid")
+
+    for name, part in {"first": 3, "dead": 2, "done": 1, "second": 4, "cancelled": 5}.items():
+        queue_json_publish("shop", part, event_id=name)
+        postroom.drain(raises=False)
+        latest = found(name).since
+        eventually(lambda: time.time() > latest + 0.002)  # noqa: B023 - the times are rounded to milliseconds
+    cancel_event("shop", "cancelled")
+    postroom.drain()
+    assert [each.id for each in list_flows("shop")] == ["first", "dead", "second"]
+    assert [each.id for each in list_flows("shop", limit=2)] == ["first", "dead"]
+    assert [(each.id, each.notification) for each in list_flows("shop", "waiting", 1)] == [("first", "paid")]
+    for state in ("dead", "done", "cancelled"):
+        assert [(each.id, each.state) for each in list_flows("shop", state)] == [(state, state)]
+    assert list_flows("shop", "running") == []
+    with pytest.raises(PostroomError, match="no state 'stuck'"):
+        list_flows("shop", "stuck")
+    with pytest.raises(UnknownQueue):
+        list_flows("nowhere")
+
+
+@pytest.mark.parametrize("state", ["waiting", "dead"])
+def test_a_flow_runs_again_from_a_step(postroom: Room, state: str) -> None:
+    keys: list[tuple[int, str]] = []
+
+    def note(number: int) -> None:
+        keys.append((number, idempotency_key()))
+
+    @flow("shop")
+    def sell(run: Run, order: str) -> str:
+        address = run.wait_for("address")
+        for number in (1, 2, 3):
+            run.step(note, number)
+        if len(keys) == 3:
+            run.wait_for("never") if state == "waiting" else run.step(pack, 2)
+        return address
+
+    event = queue_json_publish("shop", "a")
+    notify_flow("shop", event, "address", "Rome")
+    postroom.drain(raises=False)
+    before = found(event)
+    assert before.state == state
+    first, second = [name for name in steps(event) if "note" in name][:2]
+    rewind_flow("shop", event, second)
+    assert (flows.what(found(event)), set(steps(event))) == ("about to continue", {"wait_for address", first})
+    assert broker().figures("shop").dead == 0
+    with pytest.raises(PostroomError, match="gone on meanwhile"):
+        flows.rewind(broker(), "shop", event, first, before.since)
+    postroom.drain()
+    assert [number for number, _ in keys] == [1, 2, 3, 2, 3]
+    assert len({key for _, key in keys}) == 5
+    assert event_status("shop", event).result == "Rome"
+
+
+def test_the_notification_of_a_rewound_wait_is_not_shown(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.wait_for("approved")
+        run.wait_for("paid")
+
+    event = queue_json_publish("shop", "a")
+    notify_flow("shop", event, "approved")
+    postroom.drain()
+    rewind_flow("shop", event, "wait_for approved")
+    postroom.drain()
+    assert {name: step.state for name, step in steps(event).items()} == {"wait_for approved": "begun"}
+
+
+def test_what_cannot_be_rewound(postroom: Room) -> None:
+    @flow("shop")
+    def sell(run: Run, order: str) -> None:
+        run.step(pay, order)
+        run.wait_for("paid")
+
+    event = queue_json_publish("shop", "a")
+    with pytest.raises(PostroomError, match="it is unknown"):
+        rewind_flow("shop", event, "pay")
+    postroom.drain()
+    with pytest.raises(PostroomError, match=r"no checkpoint of a step 'pays'.*pay"):
+        rewind_flow("shop", event, "pays")
+    notify_flow("shop", event, "paid")
+    postroom.drain()
+    with pytest.raises(PostroomError, match="it is done"):
+        rewind_flow("shop", event, "pay")
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
+    """A broker that writes to a disk."""
+    if request.param == "sqlite":
+        its = connect(f"sqlite:///{tmp_path}/postroom.db")
+    else:
+        server = request.getfixturevalue("postgres_server")
+        server.create("flows")
+        its = connect(server.address("flows"))
+    yield its
+    its.close()
+
+
+def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
+    write_flows(stored)
+    assert flows.counts(stored, ["shop", "other"]) == {"shop": {"dead": 1, "waiting": 3, "sleeping": 1}}
+    listing = with_flows(stored, Listing([ListedQueue("shop", None)], None))
+    assert [each.waiting_flows for each in listing.queues] == [3]
+    listed = flows.latest(stored, "shop", 2)
+    assert [(each.id, each.state) for each in listed] == [
+        ("order-d", "dead"),
+        ("order-1", "waiting"),
+        ("order-2", "waiting"),
+        ("order-s", "sleeping"),
+    ]
+    assert listed[0].error == "no \x1b money"
+    assert listed[3].until == 5e9
+    assert flows.find(stored, "shop", "order-d") == flows.find(stored, "shop", "order-d")
+    assert flows.find(stored, "other", "order-1") is None
+    assert flows.find(stored, "shop", "order-4") is None
+    with pytest.raises(PostroomError, match=r"order-\w and order-\w among them"):
+        flows.find(stored, "shop", "order-")
+    one = look(stored, "shop", "order-1")
+    assert one is not None
+    assert one.flow.step == "parse"
+    (step,) = one.steps
+    assert (step.state, step.done, step.items) == ("begun", 17, 1000)
+
+
+def write_flows(to: Broker) -> None:
+    """Stores three flows that wait, one that sleeps, and a dead one. A drain would not leave them in these states."""
+    to.declare("shop")
+    store, parsing = FlowStore("shop", to), Suspends("lease", Suspension("parse", 1000))
+    inputs = {
+        **dict.fromkeys(("order-1", "order-2", "order-3"), parsing),
+        "order-s": Suspends("lease", Suspension("sleep", until=5e9)),
+        "order-d": Buried(Message("order-d", b"1", {}, 1.0), "no \x1b money"),
+    }
+    for name, arrived in inputs.items():
+        running, _ = store.apply(name, None, Delivered("shop", Message(name, b"1", {}, 1.0), "lease"))
+        store.apply(name, running, arrived)
+    store.results.add("order-1", "parse", 0, StepState.STARTED, "shop:parse 1", b"1000")
+    for item in range(1, 18):
+        store.results.add("order-1", "parse", item, StepState.DONE, "", b"1")

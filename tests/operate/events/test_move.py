@@ -1,0 +1,190 @@
+"""``move``: what waits in the old broker goes on in the new one."""
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.connect import connect
+from postroom.extensions.results.results import results_of
+from postroom.extensions.results.states import FlowState, StepState
+from postroom.operate.events.move import move
+from postroom.runtime import runtime
+from postroom.wire import headers as h
+from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE, eventually
+from tests.brokers.conformance.consumer import Consumer
+from tests.brokers.conformance.site import messages
+from tests.project import Project
+
+WAYS = [
+    ("sqlite", "sqlite"),
+    pytest.param(("sqlite", "rabbitmq"), marks=pytest.mark.rabbitmq),
+    pytest.param(("rabbitmq", "sqlite"), marks=pytest.mark.rabbitmq),
+    pytest.param(("rabbitmq", "rabbitmq"), marks=pytest.mark.rabbitmq),
+]
+
+
+@pytest.fixture
+def brokers(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Broker, Broker]]:
+    """The old one and the new one."""
+    made = []
+    for side, kind in zip(("old", "new"), request.param, strict=True):
+        url = f"sqlite:///{tmp_path}/{side}.db"
+        if kind == "rabbitmq":
+            url = request.getfixturevalue("rabbit_node").add_vhost(f"{side}-{new_id()[-8:]}")
+        made.append(connect(url))
+    yield made[0], made[1]
+    for broker in made:
+        broker.close()
+
+
+def event(n: int, **headers: str | int) -> Message:
+    named = {h.PREFIX + name.replace("_", "-"): value for name, value in headers.items()}
+    return Message(f"e{n}", b"%d" % n, {**named, "mine": "x"}, time.time())
+
+
+def letters(broker: Broker, queue: str) -> list[Message]:
+    found: list[Message] = []
+
+    def keep(letter: Message) -> SweepAction:
+        found.append(letter)
+        return SweepAction.KEEP
+
+    broker.sweep_dead(queue, keep)
+    return found
+
+
+@pytest.mark.parametrize("brokers", WAYS, indirect=True)
+def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Broker, Broker]) -> None:
+    old, new = brokers
+    waiting = [event(n, attempts=2) for n in range(1200)]
+    keyed = [event(n, key=f"k{n % 3}") for n in range(60)]
+    dead = [event(n, attempts=5, died=7, reason="why", traceback="t" * 3000) for n in range(700)]
+    old.declare("orders", True)
+    old.publish("plain", waiting, 0, PATIENCE)
+    old.publish("orders", keyed, 0, PATIENCE)
+    old.publish("plain", [event(9000)], 600, PATIENCE)
+    old.publish("other", [event(9001)], 600, PATIENCE)
+    old.add_dead("plain", dead)
+
+    moved = list(move(old, new, ["plain", "orders"], PATIENCE, lambda _: None))
+    assert [(each.queue, each.events, each.letters) for each in moved] == [("plain", 1201, 700), ("orders", 60, 0)]
+    assert (old.figures("plain").ready, old.figures("plain").dead, old.delayed()) == (0, 0, 1)
+    assert (new.figures("plain").ready, new.figures("plain").dead, new.delayed()) == (1200, 700, 1)
+    assert new.peek("plain", 1200) == waiting
+    assert letters(new, "plain") == dead
+    assert new.figures("orders").ready == 60
+
+    taken: list[Message] = []
+    new.move_out("orders", lambda messages, delay, dead: taken.extend(messages))
+    for key in ("k0", "k1", "k2"):
+        assert [each for each in taken if each.headers[h.KEY] == key] == [
+            each for each in keyed if each.headers[h.KEY] == key
+        ]
+    delays: list[float] = []
+    new.move_out("plain", lambda messages, delay, dead: delays.extend([delay] * (delay > 0)))
+    assert len(delays) == 1
+    assert 600 - PATIENCE < delays[0] <= 601
+
+
+@pytest.mark.parametrize("brokers", WAYS, indirect=True)
+def test_interrupted_it_loses_nothing_and_goes_on(brokers: tuple[Broker, Broker]) -> None:
+    old, new = brokers
+    old.publish("plain", [event(n) for n in range(1500)], 0, PATIENCE)
+
+    def interrupt(moved: int) -> None:
+        if moved >= 1000:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        list(move(old, new, ["plain"], PATIENCE, interrupt))
+    list(move(old, new, ["plain"], PATIENCE, lambda _: None))
+    ids = [each.id for each in new.peek("plain", 3000)]
+    assert {int(each[1:]) for each in ids} == set(range(1500))
+    assert len(ids) <= 2000
+    assert old.figures("plain").ready == 0
+
+
+@pytest.mark.parametrize("brokers", WAYS[:1], indirect=True)
+def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) -> None:
+    old, new = (results_of(broker, "orders") for broker in brokers)
+    for n in range(3):
+        old.set_own(f"e{n}", FlowState.WAITING, "", b'"how it goes on"')
+        for item in range(4):
+            old.add(f"e{n}", "pack", item, StepState.DONE, "called", b"%d" % item, kept=60)
+    new.set_own("e0", FlowState.RUNNING, "", b"null")  # an earlier move was interrupted
+    results_of(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
+    brokers[0].declare("orders", False)
+
+    (moved,) = move(*brokers, ["orders"], PATIENCE, lambda _: None)
+
+    assert (moved.events, moved.results) == (0, 3)
+    assert not old.has_any()
+    assert [row.state for row in [new.one("e0"), *new.steps_of("e0")]] == [FlowState.RUNNING, *[StepState.DONE] * 4]
+    assert sorted((row.step, row.item, row.body) for row in [new.one("e2"), *new.steps_of("e2")]) == [
+        ("", 0, b'"how it goes on"'),
+        *(("pack", item, b"%d" % item) for item in range(4)),
+    ]
+
+
+@pytest.mark.parametrize("brokers", WAYS[:1], indirect=True)
+def test_what_the_applications_database_remembers_stays(
+    brokers: tuple[Broker, Broker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two RabbitMQ brokers in Django share the table of its database, though it is a new object at each call."""
+    results_of(brokers[0], "orders").set_own("e1", FlowState.DONE, "", b"1")
+    brokers[0].declare("orders", False)
+    its = brokers[0].results
+    assert its is not None
+    django = SimpleNamespace(results=lambda using: partial(its))
+    with monkeypatch.context() as patched:
+        patched.setattr(runtime.current().configuration, "database", django)
+        patched.setattr("postroom.operate.events.move.kept_for", lambda queue: True)
+        for broker in brokers:
+            patched.setattr(broker, "results", None)
+        assert [each.results for each in move(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]
+
+
+def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project) -> None:
+    payload = '{"email": "ada@example.com", "team": 13}'
+    local.ok("publish", local.invites, payload)
+    local.environment["POSTROOM_BROKER"] = new = f"sqlite:///{local.folder}/new.db"
+    doctor = local.command("doctor")
+    old = f"sqlite:///{local.folder}/postroom.db"
+    assert f"1 event and 0 dead letters are left in {old}" in doctor.out
+    assert f"postroom move --from {old}" in doctor.out
+    told = local.ok("move", "--from", "sqlite:///postroom.db")
+    assert told == f"{local.invites}: 1 event and 0 dead letters moved\n"
+    assert local.figures(local.invites)["ready"] == 1
+    assert local.ok("move", "--from", old) == f"nothing waits in {old}\n"
+    assert "are left in" not in local.command("doctor").out
+    for url, says in ((new, "is the broker in use"), ("sqlite:///typo.db", "there is no file")):
+        assert says in local.command("move", "--from", url).err
+
+
+def test_a_file_that_another_application_consumes_is_not_left_behind(local: Project) -> None:
+    other = connect(f"sqlite:///{local.folder / 'other.db'}")
+    consumer = Consumer(other)
+    other.publish("theirs", messages(2), 3600, PATIENCE)
+    assert "are left in" in local.command("doctor").out
+    consumer.subscribe("theirs", 1)
+    eventually(lambda: other.figures("theirs").consumers == 1)
+    assert "are left in" not in local.command("doctor").out
+    consumer.close()
+    other.close()
+
+
+def test_the_doctor_finds_what_was_left_in_a_file_of_any_name(local: Project) -> None:
+    local.environment["POSTROOM_BROKER"] = old = f"sqlite:///{local.folder}/events.sqlite3"
+    local.ok("publish", local.invites, '{"email": "ada@example.com", "team": 13}')
+    local.environment["POSTROOM_BROKER"] = f"sqlite:///{local.folder}/new.db"
+    (local.folder / "empty.db").touch()
+    doctor = local.command("doctor")
+    assert f"1 event and 0 dead letters are left in {old}" in doctor.out
+    assert not (local.folder / "new.db").exists()
+    assert (local.folder / "empty.db").stat().st_size == 0

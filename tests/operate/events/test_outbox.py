@@ -1,0 +1,290 @@
+"""What operators see of an outbox: its check, in the list of queues, by the doctor, and what runs a relay."""
+
+import os
+import re
+import socket
+import sqlite3
+import subprocess
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from postroom.outbox.connection import write
+from postroom.wire.message import Message, new_id
+from testbed.supervisord import Supervisord
+from testbed.waiting import PATIENCE
+from testbed.waiting import eventually as awaited
+from tests.operate.deploy.test_deploy import nagios_folder
+from tests.operate.health.test_run_checks import check
+from tests.project import Project, Result, eventually
+
+APPLICATION = """
+import socket
+import sqlite3
+from postroom import configure
+configure(outbox="shop:connect", base_dir={folder!r})
+
+def connect():
+    return sqlite3.connect({file!r})
+"""
+
+
+class Shop(Project):
+    """The application with an outbox in an SQLite file."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, f"sqlite:///{folder}/postroom.db")
+        self.file = folder / "shop.db"
+        text = APPLICATION.format(folder=str(folder), file=str(self.file))
+        (folder / "shop" / "__init__.py").write_text(text)
+
+    def commit(self, queue: str, ages: list[float]) -> None:
+        """Events in a transaction that has committed, so many seconds ago each."""
+        connection = sqlite3.connect(self.file)
+        body = b'{"email": "ada@example.com", "team": 1}'
+        write(connection, queue, [Message(new_id(), body, {}, time.time() - age) for age in ages], 0)
+        connection.commit()
+        connection.close()
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Shop:
+    """With its tables."""
+    its = Shop(tmp_path)
+    its.ok("relay", "--create-tables")
+    return its
+
+
+def sees(project: Project, *words: str) -> Result:
+    return check(project, "outbox", *words)
+
+
+def test_the_check_from_nothing_to_a_relay_and_back(shop: Shop) -> None:
+    result = sees(shop)
+    assert result.status == 1
+    assert "nothing waits, but no relay runs" in result.out
+    assert "[no-relay]; next: postroom relay" in result.out
+
+    shop.commit(shop.invites, [45, 3])
+    shop.commit(shop.idle, [2])
+    result = sees(shop)
+    assert result.status == 2
+    told = rf"{shop.invites}: 2 events in the outbox of shop:connect, the oldest for \d\d s, above 30 s"
+    assert re.search(told, result.out)
+    assert "and no relay runs [no-relay]; next: postroom relay" in result.out
+    assert f"'{shop.invites} depth'=2 '{shop.invites} lag'=" in result.out
+    assert re.search(rf"'{shop.idle} depth'=1 '{shop.idle} lag'=[.\d]+s;30;120", result.out)
+    assert sees(shop, shop.idle).status == 1
+
+    relay = shop.start("relay")
+    try:
+        eventually(lambda: sees(shop).status == 0, relay)
+        result = sees(shop)
+        assert result.out.startswith("POSTROOM OUTBOX OK - 0 waiting, 1 relay runs | ")
+        assert f"'{shop.invites} lag'=0s;30;120" in result.out
+        assert "'shop:connect relays'=1" in result.out
+        assert shop.figures(shop.invites)["ready"] == 2
+    finally:
+        relay.terminate()
+        relay.communicate(timeout=PATIENCE)
+    assert sees(shop).status == 1
+
+
+def test_an_event_may_wait_for_a_while_where_a_relay_runs(shop: Shop) -> None:
+    shop.commit(shop.invites, [45])
+    connection = sqlite3.connect(shop.file)
+    connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
+    connection.commit()
+    connection.close()
+    result = sees(shop)
+    assert result.status == 1
+    assert re.search(r"the oldest for \d\d s, above 30 s \[outbox-late\]; next: postroom doctor", result.out)
+    assert sees(shop, "--critical", "40").status == 2
+    assert sees(shop, "--warning", "110").status == 0
+    assert shop.command("check", "outbox", "--warning", "60", "--critical", "40").status == 2
+
+
+def test_the_list_of_queues_shows_what_waits(shop: Shop) -> None:
+    shop.ok("publish", shop.invites, '{"email": "ada@example.com", "team": 1}')
+    shop.commit(shop.invites, [45, 3])
+    shop.commit("ghost", [3700])
+    lines = {line.split()[0]: line for line in shop.ok("queues").splitlines()}
+    assert re.match(r"QUEUE +OUTBOX  READY  IN HAND", lines["QUEUE"])
+    assert re.match(rf"{shop.invites} +2 \(\d\d s\) +1 ", lines[shop.invites])
+    assert re.match(rf"{shop.idle} +0 +0 ", lines[shop.idle])
+    assert re.match(r"ghost +1 \(1 h 1 min\) ", lines["ghost"]), "no process declares it"
+    assert "ghost" in shop.ok("queues", "ghost")
+    told = shop.figures(shop.invites)
+    assert (told["outbox"], told["ready"]) == (2, 1)
+    assert 45 <= told["outbox_oldest"] < 45 + PATIENCE
+    assert (shop.figures(shop.idle)["outbox"], shop.figures(shop.idle)["outbox_oldest"]) == (0, None)
+
+    shop.environment["POSTROOM_BROKER"] = "amqp://guest@127.0.0.1:1/"
+    away = shop.command("queues")
+    assert away.status == 1
+    assert re.search(r"ghost +1 \(1 h 1 min\) .*cannot connect", away.out), away
+    assert "Traceback" not in away.err
+
+    shop.environment["POSTROOM_BROKER"] = shop.broker
+    shop.file.unlink()
+    shop.file.mkdir()
+    lost = shop.command("queues")
+    assert lost.status == 0
+    assert re.search(rf"{shop.invites} +\S +1 ", lost.out), lost
+    assert lost.err == "postroom: shop:connect opened no connection to the outbox: unable to open database file\n"
+    assert shop.command("queues", "--json").out.count('"outbox":null') == 2
+
+
+def test_the_doctor_looks_at_it(shop: Shop) -> None:
+    assert "nothing waits; no relay runs" in shop.ok("doctor")
+    shop.commit(shop.invites, [70, 3])
+    ill = shop.command("doctor")
+    assert ill.status == 1
+    told = r"problem  outbox shop:connect: 2 events waiting, the oldest for \d\d s; no relay runs"
+    assert re.search(told, ill.out)
+    assert "to fix it: postroom relay" in ill.out
+    relay = shop.start("relay")
+    try:
+        fine = "ok       outbox shop:connect: nothing waits, 1 relay\n"
+        eventually(lambda: fine in shop.command("doctor").out, relay)
+    finally:
+        relay.terminate()
+        relay.communicate(timeout=PATIENCE)
+    shop.file.unlink()
+    assert "to fix it: postroom relay --create-tables" in shop.command("doctor").out
+
+
+@pytest.mark.parametrize(("age", "has_relay"), [(31, False), (121, True)])
+def test_the_doctor_calls_a_problem_what_the_check_calls_critical(shop: Shop, age: int, has_relay: bool) -> None:
+    shop.commit(shop.invites, [age])
+    if has_relay:
+        with closing(sqlite3.connect(shop.file)) as connection, connection:
+            connection.execute("INSERT INTO postroom_relay VALUES ('elsewhere:1', ?)", [time.time()])
+    assert "problem  outbox shop:connect: 1 event waiting" in shop.command("doctor").out
+    assert sees(shop).status == 2
+
+
+def test_a_search_that_finds_nothing_points_to_it(shop: Shop) -> None:
+    def said(*words: str) -> str:
+        result = shop.command(*words)
+        return result.out + result.err
+
+    assert "outbox" not in said("search", "ada@example.com")
+    shop.commit(shop.invites, [70, 3])
+    told = "The outbox of shop:connect is not searched, and holds 2 events."
+    assert told in said("search", "ada@example.com")
+    assert told in said("event", "invite-7")
+    assert told not in said("search", "ada@example.com", "--queue", shop.idle)
+
+
+def test_run_has_a_relay(shop: Shop) -> None:
+    shop.commit(shop.invites, [45])
+    process = shop.start("run")
+    try:
+        eventually(lambda: sees(shop).status == 0, process)
+        eventually(lambda: shop.empty(shop.invites), process)
+        process.terminate()
+        out, err = process.communicate(timeout=PATIENCE)
+    finally:
+        process.kill()
+    assert re.search(r"^relay   \| .*relaying the outbox of shop:connect$", out, re.MULTILINE), out + err
+    assert re.search(rf"^workers \| {shop.invites} \S+ ok ", out, re.MULTILINE)
+    assert sees(shop).status == 1, "it has ended with the others"
+
+
+def test_the_files_for_production_have_a_relay(shop: Shop) -> None:
+    supervisor = shop.ok("deploy", "supervisor")
+    assert "programs=postroom-shop-relay,postroom-shop-shared\n" in supervisor
+    assert re.search(r"\[program:postroom-shop-relay\]\ncommand=.* -m postroom relay --app=shop\n", supervisor)
+    systemd = shop.ok("deploy", "systemd")
+    assert "Wants=postroom-shop-relay.service\n" in systemd
+    assert re.search(r"\nExecStart=.* -m postroom relay --app=shop\nUser=", systemd)
+    assert " --cron /var/lib/postroom-shop/outbox " in shop.ok("deploy", "cron")
+    assert "check_command               postroom-shop-outbox\n" in shop.ok("deploy", "nagios")
+    shop.environment["POSTROOM_OUTBOX"] = "shop:connect"
+    assert 'POSTROOM_OUTBOX="shop:connect"' in shop.ok("deploy", "supervisor")
+
+
+def test_an_application_without_one_has_nothing_of_it(local: Project) -> None:
+    for output in ("supervisor", "systemd", "cron", "nagios"):
+        assert "relay" not in local.ok("deploy", output)
+        assert "outbox" not in local.ok("deploy", output)
+    assert "OUTBOX" not in local.ok("queues")
+    assert local.figures(local.idle)["outbox"] is None
+    assert "outbox" not in local.ok("doctor")
+
+
+def test_an_outbox_that_cannot_be_looked_at(shop: Shop, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    shop.file.unlink()
+    result = sees(shop, "--cron", str(state))
+    assert result.status == 1
+    assert "no tables; make them" in result.out
+    assert "[no-tables]" in result.out
+    assert "|1|WARNING|POSTROOM OUTBOX WARNING" in state.read_text()
+    shop.file.unlink()
+    shop.file.mkdir()
+    result = sees(shop)
+    assert result.status == 2
+    assert "unable to open database file [no-database]" in result.out
+    (shop.folder / "shop" / "__init__.py").write_text("")
+    result = sees(shop)
+    assert result.status == 3
+    assert "has no outbox" in result.out
+
+
+def test_a_relay_ends_in_the_middle_of_a_publish(shop: Shop) -> None:
+    shop.commit(shop.invites, [1])
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        shop.environment["POSTROOM_BROKER"] = f"amqp://guest@127.0.0.1:{silent.getsockname()[1]}/"
+        shop.environment["POSTROOM_PUBLISH_TIMEOUT"] = "60"
+        relay = shop.start("relay")
+        silent.settimeout(PATIENCE)
+        connection, _ = silent.accept()
+        started = time.monotonic()
+        relay.terminate()
+        relay.communicate(timeout=PATIENCE)
+        connection.close()
+    assert relay.returncode == 0
+    assert time.monotonic() - started < 30, "it has not waited for the publish"
+    assert sees(shop, shop.invites).out.count(f"'{shop.invites} depth'=1") == 1
+
+
+def test_systemd_accepts_the_relay(shop: Shop, systemd: None, tmp_path: Path) -> None:
+    printed = shop.ok("deploy", "systemd", "--user", "daemon").replace("/etc/systemd/system", str(tmp_path))
+    subprocess.run(["awk", "/^# file: /{file=$3} file{print > file}"], input=printed, text=True, check=True)
+    verified = subprocess.run(
+        [
+            "systemd-analyze",
+            "verify",
+            "--man=no",
+            "--recursive-errors=no",
+            str(tmp_path / "postroom-shop-relay.service"),
+        ],
+        env={**os.environ, "SYSTEMD_UNIT_PATH": f"{tmp_path}:"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert verified.returncode == 0, verified.stderr
+    assert "postroom" not in verified.stderr
+
+
+def test_nagios_accepts_the_check(shop: Shop, nagios: None, tmp_path: Path) -> None:
+    folder = tmp_path / "nagios"
+    folder.mkdir()
+    accepted = subprocess.run(
+        ["nagios4", "-v", str(nagios_folder(shop, folder))], capture_output=True, text=True, check=False
+    )
+    assert accepted.returncode == 0, accepted.stdout
+    assert "Checked 3 services" in accepted.stdout, accepted.stdout
+
+
+def test_supervisord_runs_the_relay(shop: Shop, supervisor: None) -> None:
+    with Supervisord(shop.ok("deploy", "supervisor")) as its:
+        awaited(lambda: len(its.pids()) == 2, lambda: its.control("status") + its.log())
+        shop.commit(shop.idle, [1])
+        awaited(lambda: shop.look(shop.idle).ready == 1, its.log)
+        assert "stopped" in its.control("stop", "postroom-shop:postroom-shop-relay")

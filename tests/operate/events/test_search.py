@@ -1,0 +1,220 @@
+"""Finding events, and acting on exactly those."""
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from postroom.brokers.base import Broker
+from postroom.brokers.connect import connect
+from postroom.brokers.segments import GapRow
+from postroom.extensions.results.results import results_of
+from postroom.extensions.results.states import ResultState
+from postroom.history.attempt import Attempt
+from postroom.history.store import store_of
+from postroom.operate.events import actions
+from postroom.operate.events.search import Query, search
+from postroom.operate.events.story import story
+from postroom.wire import headers as h
+from postroom.wire.message import Headers, Message, new_id
+from testbed.waiting import PATIENCE
+from tests.project import Project, eventually
+
+APPLICATION = """
+import logging, os, time
+from postroom import Bury, Queue, assign_queue, queue_json_publish
+
+orders = Queue("{orders}", dict, search_by=["order"], keep_details=True, backoff=3600)
+mails = Queue("{mails}", dict)
+
+@assign_queue(orders)
+def work(event: dict) -> None:
+    logging.getLogger("shop").warning("working on %s", event["order"])
+    if event["do"] == "mail":
+        queue_json_publish(mails, {{"for": event["order"]}}, event_id="the-mail")
+    if event["do"] == "bury":
+        raise Bury("sold out")
+    while event["do"] == "hang" and not os.path.exists("go"):
+        open("hangs", "w").close()
+        time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def broker(tmp_path: Path, own_registry: None) -> Iterator[Broker]:
+    its = connect(f"sqlite:///{tmp_path}/postroom.db")
+    yield its
+    its.close()
+
+
+def event(payload: object, headers: Headers | None = None) -> Message:
+    return Message(new_id(), json.dumps(payload).encode(), headers or {}, time.time())
+
+
+def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project: Project, request) -> None:
+    if project.broker.startswith("amqp"):  # the history and the delayed events of other tests would be found too
+        project.broker = project.environment["POSTROOM_BROKER"] = request.getfixturevalue("rabbit_vhost")
+    orders, mails = project.invites, project.idle
+    (project.folder / "shop" / "queues.py").write_text(APPLICATION.format(orders=orders, mails=mails))
+    (project.folder / "shop" / "workers.py").write_text("")
+    broker = connect(project.broker)
+    sees_inside = broker.sees_inside
+    events = [event({"order": 4711, "do": do}) for do in ("mail", "bury", "hang")]
+    broker.publish(orders, [event({"order": 47110, "do": "bury"}), *events], 0, PATIENCE)
+    broker.publish(orders, [event({"order": 4711, "do": "later"})], 3600, PATIENCE)
+    broker.close()
+
+    def found(text: str) -> list[tuple[str, str]]:
+        lines = project.command("search", text, "--json").out.splitlines()
+        return sorted((hit["state"], hit["queue"]) for hit in map(json.loads, lines))
+
+    everywhere = [("dead", orders), ("delayed", orders), ("finished", orders), ("ready", mails)]
+    consumer = project.start("process_queue", "--queue", orders)
+    try:
+        eventually((project.folder / "hangs").exists, consumer)
+        eventually(lambda: found(events[2].id) == [("running", orders)], consumer)
+        eventually(lambda: found("4711") == everywhere + [("running", orders)] * sees_inside, consumer)
+    finally:
+        (project.folder / "go").touch()
+        consumer.terminate()
+        consumer.communicate(timeout=PATIENCE)
+    told = json.loads(project.ok("event", events[0].id, "--json"))
+    assert [each["outcome"] for each in told["attempts"]] == ["consumed"]
+    if sees_inside:
+        assert [each["id"] for each in told["children"]] == ["the-mail"]
+        assert told["payload"] == {"order": 4711, "do": "mail"}
+        assert "working on 4711" in project.ok("event", orders, events[0].id)
+    assert f"published by  {orders} {events[0].id}" in project.ok("event", mails, "the-m")
+    nothing = project.ok("search", "4712")
+    assert "nothing was found in what could be searched" in nothing
+    assert "is not known" in nothing
+
+    assert "add --yes" in project.command("search", "4711", "--drop").err
+    assert f"1 event of {orders} dropped" in project.ok(
+        "search", "order=4711", "--drop", "--yes", "--reason", "a test"
+    )
+    assert f"1 event of {orders} cancelled" in project.ok("search", "do=later", "--cancel", "--yes")
+    assert f"1 event of {orders} retried" in project.ok("search", "47110", "--retry", "--yes")
+    log = project.ok("audit", orders)
+    assert "a test" in log
+    assert "4711" not in log
+
+
+@pytest.mark.parametrize("action", actions.ACTIONS)
+def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broker, action: str) -> None:
+    def arrive() -> list[Message]:
+        events = [event({"order": 7}, headers) for headers in ({h.DIED: time.time()}, {h.ATTEMPTS: 1}, {}, {})]
+        broker.add_dead("orders", events[:1])
+        broker.publish("orders", events[1:3], 3600, PATIENCE)
+        broker.publish("orders", events[3:], 0, PATIENCE)
+        return events
+
+    def states() -> dict[str, str]:
+        return {hit.id: hit.state for hit in search(broker, Query("7"), 99, PATIENCE).hits}
+
+    before = arrive()
+    selection = actions.select(broker, action, Query("7"), 9, PATIENCE, 99)
+    later = arrive()
+    assert actions.apply(broker, action, "orders", selection.marks["orders"]) == selection.total
+    expected = {
+        "retry": ["ready", "ready", "delayed", "ready"],  # not the one that was published with a delay
+        "cancel": ["dead", None, None, None],
+        "drop": [None, "delayed", "delayed", "ready"],
+    }
+    now = states()
+    assert [now.get(each.id) for each in before] == expected[action]
+    assert [now[each.id] for each in later] == ["dead", "delayed", "delayed", "ready"]
+
+
+def test_a_search_that_runs_out_of_time_says_so_and_an_id_is_still_found(broker: Broker) -> None:
+    broker.publish("orders", [last := event({"order": 7})], 0, PATIENCE)
+    result = search(broker, Query("7", states=("ready",)), 9, 0)
+    assert (result.hits, result.timed_out) == ([], True)
+    assert result.gaps == ["Only the first 0 of the 1 ready events of orders were searched."]
+    now = story(broker, "orders", last.id, 0).now
+    assert now is not None
+    assert now.state == "ready"
+
+
+def test_a_hidden_payload_does_not_influence_the_result(broker: Broker) -> None:
+    broker.add_dead("orders", [letter := event("secret", {h.REASON: "no secret", "mine": "secret"})])
+
+    def result(text: str) -> object:
+        return search(broker, Query(text, states=("dead",), readable=lambda queue: False), 9, PATIENCE)
+
+    assert result("secret") == result("other")
+    assert result(letter.id) != result("other")
+
+
+def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> None:
+    store, began = store_of(broker), time.time() - len(outcomes)
+    attempts = [Attempt("orders", event_id, began + number, 0.1, each) for number, each in enumerate(outcomes)]
+    for attempt in attempts if order else ():
+        attempt.fields = {"order": [order]}
+    store.append(store.pack(attempts), [GapRow("consumer", time.time(), time.time(), "", "orders")])
+
+
+def labels(broker: Broker, text: str) -> list[str]:
+    return [hit.label for hit in search(broker, Query(text), 9, PATIENCE).hits]
+
+
+@pytest.mark.parametrize("stored", ["4711", "#4711"])
+@pytest.mark.parametrize("form", ["#4711", '"#4711"', "order=#4711", "order='#4711'", '"{}"', "“{}”", 'order="{}"'])
+def test_a_number_is_found_as_people_write_it(broker: Broker, form: str, stored: str, monkeypatch) -> None:
+    monkeypatch.setattr("postroom.operate.events.search.RECENT", 1)  # so that only the index finds the older attempt
+    broker.publish("orders", [event({"order": stored}), event({"order": stored + "0"})], 0, PATIENCE)
+    record(broker, "earlier", "consumed", order=stored)
+    record(broker, "later", "consumed", order=stored + "0")
+    assert labels(broker, form.format(stored)) == ["ready", "consumed"]
+
+
+def test_quotes_and_a_number_sign_neither_widen_a_search_nor_hide_an_id(broker: Broker) -> None:
+    broker.add_dead("orders", [Message("#223456789abc", b"{}", {h.REASON: "sold out"}, 1.0)])
+    assert [labels(broker, text) for text in ('" "', '""', "#2234567")] == [[], [], ["dead"]]
+
+
+def test_an_unfinished_flow_is_not_also_listed_as_consumed(broker: Broker) -> None:
+    """A flow that sleeps is consumed before it continues under the same id."""
+    dead, woken = event({}), event({})
+    broker.declare("orders.signals")
+    broker.add_dead("orders", [dead])
+    broker.publish("orders", [woken], 0, PATIENCE)
+    record(broker, dead.id, "consumed", "buried")
+    record(broker, woken.id, "consumed")
+    record(broker, "dropped", "consumed", "buried")
+    assert [labels(broker, each) for each in (dead.id, woken.id, "dropped")] == [["dead"], ["ready"], ["buried"]]
+
+
+def test_a_failed_duplicate_does_not_hide_that_the_event_has_run(broker: Broker) -> None:
+    duplicate = event({})
+    broker.add_dead("orders", [duplicate])
+    record(broker, duplicate.id, "consumed", "failed", "buried")
+    record(broker, "dropped", "consumed", "failed", "buried")
+    record(broker, "requeued", "failed", "buried", "consumed")
+    assert labels(broker, duplicate.id) == ["dead", "consumed"]
+    assert labels(broker, "dropped") == ["buried", "consumed"]
+    assert labels(broker, "requeued") == ["consumed"]
+
+
+def test_an_event_is_found_by_its_kept_result_while_the_history_is_away(tmp_path: Path, own_registry: None) -> None:
+    project = Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    broker = connect(project.broker)
+    results_of(broker, project.invites).set_own("pay-4711", ResultState.DONE, "", b'"receipt"', 3600)
+    broker.close()
+    assert "receipt" in project.ok("event", "pay-4711")
+
+    with (tmp_path / "shop" / "queues.py").open("a") as module:
+        module.write(f"\nimport os\nos.environ['POSTROOM_HISTORY'] = 'postgresql:///shop?host={tmp_path}'\n")
+    page = project.ok("event", "pay-4711")
+    assert "receipt" in page
+    assert "could not be read from the history" in page
+    unknown = project.command("event", "pay-4712").err
+    assert "nothing is known about the event 'pay-4712'" in unknown
+    assert "the history could not be read" in unknown
+
+
+def test_a_peek_that_finds_nothing_mentions_delayed_events(tmp_path: Path) -> None:
+    project = Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    assert "--delayed" in project.ok("peek", project.invites)

@@ -1,0 +1,141 @@
+"""Problems that need minutes to arise, from records that are dated back."""
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from postroom import assign_queue
+from postroom.brokers.base import Broker, Figures
+from postroom.brokers.connect import connect
+from postroom.brokers.stream import Entry
+from postroom.consumer.schedule_publisher import Kind, Record, stream_of
+from postroom.errors import BrokerError
+from postroom.operate.events import audit
+from postroom.operate.health.listing import ListedQueue, Listing
+from postroom.operate.health.problems import Problem, ProblemFinder
+from postroom.operate.health.problems.queues import failing_often
+from postroom.policy.checks import CheckState, Level
+from postroom.policy.failures import Failure, FailureReport, RecentAttempts
+from postroom.policy.report import ExecutorReport
+from postroom.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
+from tests.policy.test_checks import told
+
+pytestmark = pytest.mark.usefixtures("own_registry")
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[Broker]:
+    with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
+        its.declare("q")
+        yield its
+
+
+def found(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
+    """Returns the problems of queues whose consumer reports this."""
+    figures = msgspec.structs.replace(broker.figures("q"), consumers=1)
+    states = [ListedQueue(it, figures, reports=[told(queue=it, **report)], asked=True) for it in queues or ["q"]]
+    return ProblemFinder(broker).of_queues(Listing(states, 0))
+
+
+def append(broker: Broker, stream: str, record: object) -> None:
+    broker.publish(stream, [Message(new_id(), msgspec.json.encode(record), {}, time.time())], 0, PATIENCE)
+
+
+def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    broker.pause("q")
+    audit.record(broker, audit.Actor("ada", "command"), "pause", "q", "paused q", "migration")
+    (short,) = found(broker)
+    assert (short.state, short.alerts) == (CheckState.PAUSED, False)
+    now = time.time()
+    monkeypatch.setattr(time, "time", lambda: now + 7200)
+    (old,) = found(broker)
+    assert (old.state, old.alerts) == (CheckState.OLD_PAUSE, True)
+    assert 'ada paused it 2 h ago ("migration")' in old.what
+
+
+def test_a_schedule_that_is_late_or_whose_runs_fail(broker: Broker) -> None:
+    assign_queue("q", every="1m")(lambda _: None)
+    append(broker, stream_of("q"), Record(Kind.DONE, "every 1m", datetime.now(UTC) - timedelta(minutes=5)))
+    (late,) = found(broker)
+    assert late.state is CheckState.SCHEDULE_LATE
+    assert "no consumer publishes it" in late.what
+    broker.pause("q")
+    assert [each.state for each in found(broker)] == [CheckState.PAUSED]
+    broker.resume("q")
+    append(broker, stream_of("q"), Record(Kind.DONE, "every 1m", datetime.now(UTC)))
+    assert found(broker) == []
+    (broken,) = found(broker, failures=FailureReport(90.0, [Failure("q@now", 5.0, 3, "OSError")]))
+    assert broken.what == "its schedule (every 1m) is broken: the last 3 attempts failed, the latest with OSError"
+
+
+def test_a_backlog_names_the_release_since_which_events_are_slower(broker: Broker) -> None:
+    for ago, seconds, release in ((240, 10, "v1"), (180, 10, "v1"), (60, 500, "v2")):
+        queues = {"q": [100, 0, 0, 0, 0, seconds]}
+        append(
+            broker,
+            "metrics.stream",
+            {"host": "a", "pid": 1, "at": time.time() - ago, "queues": queues, "release": release},
+        )
+    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(100)], 0, PATIENCE)
+    (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0, release="v2")
+    assert backlog.what.endswith("slower since release v2: its events take 5.0 s each, 50 times as long as usual")
+
+
+def test_a_backlog_compares_rates_in_one_unit(broker: Broker) -> None:
+    broker.publish("q", [Message(new_id(), b"{}", {}, time.time()) for _ in range(200)], 0, PATIENCE)
+    (backlog,) = found(broker, mean=5.0, rate=0.2, emptied=100.0)
+    assert backlog.what.endswith("more events arrive (132/min) than its consumers finish (12/min)")
+
+
+@pytest.mark.parametrize(("delayed", "command"), [(0, "postroom dead list q"), (3, "postroom peek q --delayed")])
+def test_frequent_failures_name_the_command_that_lists_them(delayed: int, command: str) -> None:
+    failures = FailureReport(90.0, [], recent=RecentAttempts(100.0, 60, 40, 40, quiet=1.0))
+    figures = Figures(ready=0, in_hand=0, delayed=delayed, dead=40, consumers=1, oldest=None, paused=False)
+    (problem,) = failing_often(ListedQueue("q", figures, reports=[told(failures=failures)]))
+    assert problem.next == command
+
+
+def test_a_shared_executor_that_grows_is_one_problem(broker: Broker) -> None:
+    (problem,) = found(broker, "mails", "pdfs", processes=[ExecutorReport(7, 200, 300_000_000, 1e6, ["pdfs"])])
+    assert (problem.state, problem.queue) == (CheckState.MEMORY_GROWS, "pdfs")
+    assert problem.what.startswith("the worker of pdfs probably leaks: ")
+    assert "grows by 60.0 MB a minute while it runs events of pdfs, and is 300 MB now" in problem.what
+
+
+def test_a_source_that_cannot_be_read_is_not_green(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(stream: str) -> Entry:
+        raise BrokerError("access refused")
+
+    monkeypatch.setattr(broker, "newest", refuse)
+    (problem,) = found(broker)
+    assert (problem.level, problem.subject) == (Level.UNKNOWN, "metrics")
+    assert "access refused" in problem.what
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_problem"),
+    [
+        ({}, True),
+        ({"oldest": None}, True),
+        ({"oldest": 2.0}, False),
+        ({"consumers": 1}, False),
+        ({"paused": True}, False),
+        ({"ready": 0, "oldest": None}, False),
+    ],
+    ids=str,
+)
+def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
+    broker: Broker, changes: dict[str, Any], is_problem: bool
+) -> None:
+    assign_queue("q")(lambda _: None)
+    figures = Figures(ready=4, in_hand=0, delayed=0, dead=3, consumers=0, oldest=60.0, paused=False)
+    listed = Listing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
+    states = [each.state for each in ProblemFinder(broker).of_queues(listed)]
+    assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])

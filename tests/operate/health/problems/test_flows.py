@@ -1,0 +1,58 @@
+import time
+from contextlib import closing
+
+import pytest
+
+from postroom.brokers.connect import connect
+from postroom.extensions.flows.waits import kind_of
+from postroom.operate.events import flows
+from postroom.operate.health.problems.flows import waiting_too_long
+from tests.project import Project, eventually
+
+WORKERS = """
+from postroom import assign_queue, flow, notify_flow
+
+@flow("orders")
+def sell(run, number: int) -> None:
+    run.wait_for("paid")
+    if number == 0:
+        run.wait_for("reviewed")
+
+@assign_queue("payments")
+def pay(order: str) -> None:
+    notify_flow("orders", order, "paid")
+"""
+
+
+def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    (local.folder / "shop" / "workers.py").write_text(WORKERS)
+    local.ok("publish", "orders", stdin="".join(f"{number}\n" for number in range(14)))
+    consumer, queues = local.start("process_queue", "--all"), ["orders", "orders.signals"]
+    with closing(connect(local.broker)) as broker:
+        try:
+            eventually(lambda: len(flows.latest(broker, "orders", 20, ["waiting"])) == 14, consumer)
+            paid = flows.latest(broker, "orders", 10, ["waiting"])
+            local.ok("publish", "payments", stdin="".join(f'"{flow.id}"\n' for flow in paid))
+            eventually(
+                lambda: (
+                    flows.counts(broker, ["orders"], ["done", "waiting"]) == {"orders": {"done": 9, "waiting": 5}}
+                ),
+                consumer,
+            )
+        finally:
+            consumer.kill()
+            consumer.communicate()
+        assert waiting_too_long(broker, queues) == []
+        now = time.time()
+        monkeypatch.setattr(time, "time", lambda: now + 7200)
+        (problem,) = waiting_too_long(broker, queues)
+        monkeypatch.setattr("postroom.operate.health.problems.flows.overdue_waits", lambda ages, _: ages[:3])
+        (partly,) = waiting_too_long(broker, queues)
+    assert problem.what.startswith("4 flows waiting for the notification paid for up to 2 h")
+    assert "more began" not in problem.what
+    assert partly.what.endswith("; 1 more began to wait for it later")
+
+
+def test_rounds_and_ids_do_not_make_another_kind_of_wait() -> None:
+    assert kind_of("resize#2@14") == kind_of("resize")
+    assert kind_of("?paid-4711") == kind_of("?paid-01K9ZQ") != kind_of("?refunded-4711")

@@ -1,0 +1,199 @@
+"""The list of problems, with real consumers."""
+
+import json
+import re
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from urllib.request import HTTPCookieProcessor, build_opener
+
+import pytest
+
+from postroom.brokers.connect import connect
+from testbed.rabbit import RabbitNode, free_ports
+from testbed.waiting import PATIENCE
+from tests import forked
+from tests.forked import Process
+from tests.operate.health.test_alerts import HASTY, Webhook, webhook  # noqa: F401
+from tests.operate.health.test_run_checks import check, consuming, publish
+from tests.project import Project, eventually
+
+
+def edit(project: Project, module: str, old: str, new: str) -> None:
+    file = project.folder / "shop" / f"{module}.py"
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new, 1))
+
+
+@contextmanager
+def running(project: Project, *words: str) -> Iterator[Process]:
+    process = forked.start(["-c", project.prelude + HASTY, *words], project.folder, project.environment)
+    try:
+        yield process
+    finally:
+        process.terminate()
+        process.communicate(timeout=PATIENCE)
+
+
+def first_page(project: Project) -> str:
+    """Returns the first page of ``postroom dashboard``."""
+    words = ["-m", "postroom", "dashboard", "--listen", str(free_ports(1)[0])]
+    with (
+        tempfile.NamedTemporaryFile() as log,
+        Process(words, project.folder, project.environment, (log, log, log)) as server,
+    ):
+        try:
+            eventually(lambda: "token=" in Path(log.name).read_text(), server)
+            address = re.findall(r"http\S+token=\S+", Path(log.name).read_text())[0]
+            return str(build_opener(HTTPCookieProcessor()).open(address, timeout=PATIENCE).read().decode())
+        finally:
+            server.terminate()
+            server.wait(PATIENCE)
+
+
+def test_without_an_application_it_says_what_was_not_checked(local: Project) -> None:
+    local.ok("declare", local.invites)
+    with consuming(local) as consumer:
+        eventually(lambda: check(local, "problems", local.invites).status == 0, consumer)
+        assert "not checked" not in check(local, "problems", local.invites).out
+        del local.environment["POSTROOM_APP"]
+        said = check(local, "problems", local.invites, "--broker", local.broker).out
+        assert "no problems in 1 queue; schedules and the application's database were not checked" in said
+
+
+def test_dead_letters_name_their_error_and_end_when_they_are_dropped(project: Project) -> None:
+    project.ok("declare", project.invites)
+    with consuming(project) as consumer:
+        publish(project, 14, 13, 14, 14)
+        eventually(lambda: project.look(project.invites).dead == 4, consumer)
+        said = check(project, "problems", project.invites).out
+        assert "its worker fails with every event" in said
+        assert "4 dead letters, 0 allowed, with 2 different errors, 3 times the same" in said
+        assert "most frequent error: KeyError: … [dead-letters]" in said
+        project.ok("dead", "drop", project.invites, "--all", "--yes")
+        eventually(lambda: check(project, "problems", project.invites).status == 0, consumer)
+        assert "fails" not in project.command("doctor").out
+
+
+def test_a_backlog_names_the_key_that_floods_it_only_in_private(local: Project) -> None:
+    edit(local, "queues", "max_attempts=1", 'search_by=["email"]')
+    edit(local, "workers", "    if event.team == 13:", "    import time; time.sleep(0.3)\n    if event.team == 13:")
+    with consuming(local) as consumer:
+        publish(local, *range(100, 1100))
+        eventually(lambda: "because one key floods it, with 100 %" in check(local, "queues").out, consumer)
+        assert "a@example.com" not in check(local).out
+        assert "that key is email=a@example.com" in local.command("doctor").out
+
+
+def test_a_flood_that_a_limit_postpones_is_shown_until_it_is_purged(local: Project) -> None:
+    edit(local, "queues", "max_attempts=1", 'rate="1/m", limit_by=lambda event: event.email')
+    with consuming(local) as consumer:
+        publish(local, *range(100, 300))
+        eventually(lambda: local.look(local.invites).delayed == 199, consumer)
+        eventually(lambda: "one key floods it" in check(local, "queues").out, consumer)
+        assert f"postroom peek {local.invites} --delayed" in check(local).out
+        page = first_page(local)
+        assert "199 postponed events" in page
+        assert re.search(r'data-name="To clear"><a [^>]*>3 h', page)
+        local.ok("purge_queue", local.invites, "--yes")
+        assert check(local, "queues").status == 0
+
+
+def test_a_job_that_deploys_cut_off(project: Project) -> None:
+    edit(project, "workers", "    if event.team == 13:", "    import time; time.sleep(200)\n    if event.team == 13:")
+    publish(project, 1)
+    project.environment["POSTROOM_RELEASE"] = "v7"
+
+    def runs() -> bool:
+        with closing(connect(project.broker)) as broker:
+            reports = broker.reports({project.invites: 1}, 2)
+        return any(each.running and each.release == "v7" and each.processes[0].memory for each in reports)
+
+    for times in (1, 2):
+        with running(project, "process_queue", "--queue", project.invites, "--grace", "0.1") as consumer:
+            eventually(runs, consumer)
+        assert ("[cut-off]" in check(project, "worker").out) is (times == 2)
+    said = check(project).out
+    assert re.search(r"cut off the event \w+ 2 times, after up to .* only 0.1 s: set --grace to 300,", said)
+
+
+def test_all_show_the_same_list(local: Project, webhook: Webhook) -> None:  # noqa: F811
+    local.retry_after_an_hour()
+    edit(
+        local,
+        "workers",
+        "@assign_queue(invites)",
+        f'@assign_queue("{local.idle}")\ndef rest(_): ...\n\n@assign_queue(invites)',
+    )
+    local.ok("declare")
+    local.ok("pause", local.idle, "--reason", "for the migration")
+    local.environment["POSTROOM_ALERTS"] = webhook.address
+    with running(local, "process_queue", "--all") as consumer:
+        publish(local, *[7, 13, 7] * 10)
+        eventually(lambda: local.empty(local.invites) and local.look(local.invites).delayed == 10, consumer)
+        wanted = {
+            (local.invites, "often-failing"): "33 % of its attempts fail: 10 of 30",
+            (local.idle, "paused"): "for the migration",
+        }
+        of_check = re.findall(r"^\w+: (\S+): (.*) \[([\w-]+)\]", check(local).out, re.MULTILINE)
+        assert {(queue, state) for queue, _, state in of_check} == set(wanted)
+        assert "error: ValueError: no team" in check(local, "worker").out
+        of_metrics = re.findall(r'^postroom_problem\{queue="(.*?)",state="(.*?)"', local.ok("metrics"), re.MULTILINE)
+        assert set(of_metrics) == set(wanted)
+        findings = [json.loads(line) for line in local.ok("doctor", "--json").splitlines()]
+        of_doctor = {each["about"]: each["what"] for each in findings if each["level"] != "ok"}
+        assert set(of_doctor) == {f"queue {queue}" for queue, _ in wanted}
+        page = first_page(local)
+        assert "No problems" not in page
+        for (queue, _), words in wanted.items():
+            assert words in page
+            assert words in of_doctor[f"queue {queue}"]
+            assert any(its == queue and words in what for its, what, _ in of_check)
+        eventually(lambda: bool(webhook.told), consumer)
+        assert webhook.told == [(local.invites, "often-failing")]  # a short pause sends no alert
+
+
+def test_all_report_a_queue_that_the_application_does_not_know(
+    project: Project,
+    webhook: Webhook,  # noqa: F811
+    request: pytest.FixtureRequest,
+) -> None:
+    on_rabbitmq = project.broker.startswith("amqp")  # which does not tell how old an event is
+    level, in_doctor = ("WARNING", "warning") if on_rabbitmq else ("CRITICAL", "problem")
+    if on_rabbitmq:
+        node = request.getfixturevalue("rabbit_node")
+        project.broker = project.environment["POSTROOM_BROKER"] = node.add_vhost(project.invites)
+        project.environment["POSTROOM_MANAGEMENT"] = node.management_url
+    project.ok("declare")
+    edit(project, "__init__", "", "from postroom.policy import checks\nchecks.ABANDONED = 0.0\n")
+    enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
+    assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
+    project.environment["POSTROOM_ALERTS"] = webhook.address
+    what = "nobody consumes it, 1 event waiting, and this application has no worker for it"
+    with running(project, "process_queue", "--all") as consumer:
+        eventually(lambda: project.look(project.invites).consumers == 1, consumer)
+        eventually(lambda: f"PROBLEMS {level} - refund: {what}" in check(project).out, consumer)
+        assert f"CONSUMERS {level} - refund: " in check(project, "consumers").out
+        findings = [json.loads(line) for line in project.command("doctor", "--json").out.splitlines()]
+        assert [each["level"] for each in findings if what in each["what"]] == [in_doctor]
+        eventually(lambda: what in first_page(project), consumer)
+        page = first_page(project)
+        assert "no consumers" in page.partition('id="queue-refund"')[2].partition("</tr>")[0]
+        eventually(lambda: ("refund", "no-consumers") in webhook.told, consumer)
+
+
+@pytest.mark.rabbitmq
+def test_it_says_that_rabbitmq_cannot_list_its_queues(rabbit_node: RabbitNode, tmp_path: Path) -> None:
+    project = Project(tmp_path, rabbit_node.add_vhost(tmp_path.name))
+    gap = "policies and queues that the application does not declare were not checked"
+    project.ok("declare")
+    with consuming(project):
+        assert f"no problems in 1 queue; {gap}" in check(project).out
+        assert gap in project.command("doctor").out
+        assert gap in first_page(project)
+        assert "policies were not checked" in project.command("check", "problems", project.invites).out
+        project.environment["POSTROOM_MANAGEMENT"] = rabbit_node.management_url.replace("//", "//guest:wrong@")
+        assert "management API, which does not answer" in project.command("check", "problems").out
+        project.environment["POSTROOM_MANAGEMENT"] = rabbit_node.management_url
+        assert "no problems in 1 queue |" in check(project).out

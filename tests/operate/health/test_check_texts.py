@@ -1,0 +1,17 @@
+import pytest
+
+from postroom.operate.health.check_texts import describe
+from postroom.policy.checks import Bounds, Seen, waiting
+from postroom.policy.failures import Failure, FailureReport
+from postroom.policy.report import WorkerReport
+
+
+@pytest.mark.parametrize(
+    ("delayed", "dead", "command"),
+    [(0, 3, "postroom dead list q"), (1, 3, "postroom peek q --delayed"), (None, 3, "postroom peek q --delayed")],
+)
+def test_the_errors_of_a_worker_that_always_fails(delayed: int | None, dead: int, command: str) -> None:
+    failures = FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError") for event in "abc"])
+    report = WorkerReport("c", "q", 60.0, 1, None, 0.0, 0, 0, None, None, failures=failures)
+    seen = Seen(0, 1, dead, False, [report], delayed=delayed)
+    assert describe("q", seen, waiting(seen, Bounds()), Bounds())[1] == command

@@ -1,0 +1,99 @@
+"""What ``queues`` says of queues that the broker cannot tell about."""
+
+import time
+from collections.abc import Mapping, Sequence
+
+import pytest
+from msgspec import structs
+
+from postroom.brokers.base import Figures, MissingQueue
+from postroom.brokers.memory import MemoryBroker
+from postroom.cli.queues import _row
+from postroom.errors import BrokerError, UnknownQueue
+from postroom.operate.events.outbox import Outbox
+from postroom.operate.health.listing import listing
+from postroom.operate.health.problems import ProblemFinder
+from postroom.operate.health.run_checks import ALL_CONSUMERS
+from postroom.outbox.database import Waiting
+from postroom.policy.checks import Level
+from postroom.policy.report import WorkerReport
+
+
+class Patchy(MemoryBroker):
+    """Knows three queues: one is there, one not yet, and one does not answer."""
+
+    def queues(self) -> list[str]:
+        return ["there", "missing", "silent"]
+
+    def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
+        errors = {"missing": MissingQueue("not there"), "silent": BrokerError("no answer within 10 seconds")}
+        return {queue: errors.get(queue) or figures for queue, figures in super().all_figures(queues).items()}
+
+
+def test_one_silent_queue_does_not_hide_the_others() -> None:
+    found = {state.queue: state for state in listing(Patchy("memory://patchy"), [], []).queues}
+    missing, silent, there = found["missing"], found["silent"], found["there"]
+    assert there.figures is not None
+    assert _row(missing)[-1] == "not made yet"
+    assert missing.error is None
+    assert _row(silent)[-1] == "no answer within 10 seconds"
+
+
+def test_a_wrong_name_is_an_error() -> None:
+    with pytest.raises(UnknownQueue, match="did you mean 'there'"):
+        listing(Patchy("memory://patchy"), ["their"], [])
+
+
+def test_events_for_a_stream_wait_in_the_outbox() -> None:
+    """The broker must not be asked for a queue of that name: RabbitMQ's answer would be that it has to be deleted."""
+
+    class Strict(Patchy):
+        def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
+            assert "live.stream" not in queues
+            return super().all_figures(queues, age)
+
+    broker = Strict("memory://strict")
+    outbox = Outbox("default", {"live.stream": Waiting("live.stream", 2, time.time())})
+    for names in ([], ["live.stream"]):
+        listed = listing(broker, names, [outbox])
+        (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
+        assert stream.outbox is not None
+        assert stream.outbox.depth == 2
+        assert _row(stream)[-1] == "a stream"
+        assert "live.stream" not in [problem.queue for problem in ProblemFinder(broker).of_queues(listed)]
+
+
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [("live.stream", "the name of a stream"), ("jobs.dead", "the dead letters of the queue 'jobs'")],
+)
+def test_what_is_no_queue_is_not_asked_for_as_one(name: str, said: str) -> None:
+    """RabbitMQ would answer that it is declared otherwise, and has to be deleted."""
+
+    class Unlisted(MemoryBroker):
+        sees_inside = False
+
+    with pytest.raises(UnknownQueue, match=said):
+        listing(Unlisted("memory://unlisted"), [name], [])
+
+
+class Silenced(MemoryBroker):
+    """Its queue has a consumer, which nobody can ask."""
+
+    def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
+        found = super().all_figures(queues)
+        return {queue: structs.replace(figures, consumers=1, ready=3) for queue, figures in found.items()}
+
+    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[WorkerReport]:
+        raise BrokerError("RabbitMQ is low on memory")
+
+
+def test_consumers_that_cannot_be_asked_are_one_problem_with_its_reason() -> None:
+    broker = Silenced("memory://silenced")
+    broker.declare("jobs")
+    (problem,) = ProblemFinder(broker).of_queues(listing(broker, ["jobs"], []))
+    assert (problem.subject, problem.what, problem.level) == (
+        ALL_CONSUMERS,
+        "RabbitMQ is low on memory",
+        Level.CRITICAL,
+    )

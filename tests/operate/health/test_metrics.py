@@ -1,0 +1,142 @@
+"""What consumers report, and what a reader makes of it, on both brokers."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from postroom.brokers.connect import connect
+from postroom.brokers.memory import MemoryBroker
+from postroom.brokers.session import Delivery
+from postroom.consumer import metrics, metrics_records
+from postroom.errors import NotPublished
+from postroom.operate.health.metrics import MetricsReader
+from postroom.wire import headers as h
+from postroom.wire.message import Headers, Message, new_id
+from testbed.waiting import PATIENCE
+from tests.consumer.stage import Stage
+
+
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def stage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
+    if request.param == "sqlite":
+        url = f"sqlite:///{tmp_path}/postroom.db"
+    else:
+        url = request.getfixturevalue("rabbit_node").add_vhost(tmp_path.name)
+    its = Stage(tmp_path, url)
+    yield its
+    its.end()
+
+
+@pytest.fixture
+def reading(stage: Stage) -> Iterator[Callable[[], MetricsReader]]:
+    """Starts a reader, as in another process."""
+    opened = []
+
+    def read() -> MetricsReader:
+        opened.append(MetricsReader(connect(stage.url)))
+        assert opened[-1].wait(PATIENCE)
+        return opened[-1]
+
+    yield read
+    for each in opened:
+        each.close()
+
+
+def test_every_attempt_counts_once_over_two_consumers(stage: Stage, reading: Callable[[], MetricsReader]) -> None:
+    """A reader that was there from the beginning has the same numbers as one that comes later."""
+    early = reading()
+    assert early.today() == {}
+    stage.publish("plain", *[{"n": n} for n in range(40)])
+    stage.publish("plain", {"do": "drop"})
+    stage.publish("plain", {"do": "bury"})
+    stage.publish("plain", {"do": "fail", "n": 99})
+    consumers = [stage.consumer("--queue", "plain") for _ in range(2)]
+    stage.until(lambda: len(stage.ns()) == 40 and len(stage.dead("plain")) == 2)
+    stage.until(lambda: stage.broker.figures("plain").consumers == 2)
+    for consumer in consumers:
+        assert stage.stop(consumer) == 0
+    later = reading()
+    counts = later.today()["plain"]
+    assert (counts.consumed, counts.failed, counts.buried, counts.dropped, counts.died) == (40, 2, 2, 1, 0)
+    assert counts.started >= 2
+    assert sum(counts.durations) == 40
+    assert 0 < counts.seconds < PATIENCE
+    stage.until(lambda: early.today() == later.today())
+    assert sum(step.consumed for step in later.last_hour("plain")) == 40
+    assert sum(step.buried for step in later.last_day("plain")) == 2
+    assert (len(later.last_hour("plain")), len(later.last_day("plain"))) == (60, 96)
+
+
+def test_an_entry_that_cannot_be_read_and_one_of_the_day_before(
+    stage: Stage,
+    reading: Callable[[], MetricsReader],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    record = metrics_records.MetricsRecord("host", 1, time.time(), {"plain": metrics_records.Counts(5)})
+    for body in (b'{"from": "the future"}', msgspec.json.encode(record)):
+        stage.broker.publish(metrics_records.METRICS, [Message(new_id(), body, {}, time.time())], 0, PATIENCE)
+    history = reading()
+    assert sum(step.consumed for step in history.last_day("plain")) == 5
+    assert "metrics.stream has entries that this version of Postroom cannot read" in caplog.text
+    tomorrow = time.time() + 86400
+    with monkeypatch.context() as patched:
+        patched.setattr(time, "time", lambda: tomorrow)
+        assert sum(step.consumed for step in history.last_day("plain")) == 0
+
+
+def test_the_wait_of_an_event_that_limits_have_put_off_counts() -> None:
+    its = metrics.Metrics()
+
+    def consume(headers: Headers) -> None:
+        its.consumed([Delivery("q", Message(new_id(), b"{}", headers, time.time() - 50), 0, None)], 0.1)
+
+    consume(h.rescheduled(h.rescheduled({}, put_off=1), put_off=2))
+    assert its.counts["q"].waited == pytest.approx(50, abs=1)
+    consume(h.rescheduled({}, attempts=1))
+    consume(h.revived(h.rescheduled({}, put_off=1)))
+    assert sum(its.counts["q"].waits) == 1
+
+
+class Away(MemoryBroker):
+    """Publishes nothing until it is ``back``."""
+
+    back = False
+
+    def __init__(self) -> None:
+        super().__init__(f"memory://{new_id()}")
+        self.records: list[metrics_records.MetricsRecord] = []
+
+    def publish(self, queue: str, messages: Sequence[Message], delay: float, timeout: float) -> None:
+        if not self.back:
+            raise NotPublished("it is away")
+        if queue == metrics_records.METRICS:
+            self.records += [msgspec.json.decode(each.body, type=metrics_records.MetricsRecord) for each in messages]
+
+
+def test_nothing_is_lost_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One record waits, and what comes later is counted for the next one."""
+    monkeypatch.setattr(metrics, "APPEND_INTERVAL", 0.01)
+    broker, its = Away(), metrics.Metrics()
+    events = [Delivery("q", Message(new_id(), b"{}", {}, time.time()), 0, None) for _ in range(3)]
+
+    async def consume() -> None:
+        writer = metrics.MetricsWriter(broker, its)
+        writing = asyncio.create_task(writer.run())
+        async with asyncio.timeout(PATIENCE):
+            its.consumed(events[:1], 0.002)
+            while its.counts:
+                await asyncio.sleep(0.01)
+            its.consumed(events[1:], 0.002)
+            broker.back = True
+            while not broker.records:
+                await asyncio.sleep(0.01)
+        writing.cancel()
+        await writer.finish()
+
+    asyncio.run(consume())
+    assert sum(record.queues["q"].consumed for record in broker.records) == 3
