@@ -15,7 +15,7 @@ from typing import Any
 import postroom
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.supervise.orphan_guard import guard
+from postroom.cli.supervise.orphan_guard import guard
 from testbed.database import Database, DatabaseServer, sqlite_database
 from testbed.mariadb import MariaDB
 from testbed.postgres import Postgres

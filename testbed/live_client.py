@@ -15,8 +15,8 @@ from typing import Any, Final, Literal, Self
 import aiohttp
 import msgspec
 
+from postroom.base.policy.retry import backoff
 from postroom.live.from_browsers import Refused
-from postroom.policy.retry import backoff
 
 Transport = Literal["websocket", "stream", "poll"]
 SILENT: Final = 60.0  # seconds after which a connection is dead: the server sends something every 25

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from postroom.base.wire.message import new_id
 from postroom.brokers.base import Figures
 from postroom.brokers.connect import connect
-from postroom.wire.message import new_id
 from testbed import waiting
 from testbed.waiting import PATIENCE
 from tests import forked
@@ -41,7 +41,7 @@ def send(event: Invite) -> None:
 """
 
 WITHOUT_JITTER = """
-from postroom.policy import verdict
+from postroom.base.policy import verdict
 verdict.backoff = lambda failures, first, chance, its=verdict.backoff: its(failures, first, 1.0)
 """
 

@@ -33,7 +33,7 @@ def _calibrate(seconds: float) -> int:
 
 def _loop(events: int) -> float:
     from benchmarks.apps.count import Visit, visit
-    from postroom.wire.codec import Codec
+    from postroom.base.wire.codec import Codec
 
     codec: Codec[Visit] = Codec(Visit)
     bodies = [codec.encode("works", visit(number)) for number in range(events)]

@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, database_of, kill, scene, serving_executors_of, until
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 from testbed.database import Database
 from testbed.waiting import STARTING
 

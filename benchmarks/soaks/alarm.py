@@ -11,7 +11,7 @@ from collections import Counter
 from benchmarks.apps.alarmed import FAILS
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene, until
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 

@@ -25,7 +25,7 @@ from msgspec import Struct
 from benchmarks.processes import cpu
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, executors_of, scene, until
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 from testbed.database import Database
 from testbed.postgres import Postgres
 from testbed.rabbit import free_ports

@@ -15,9 +15,9 @@ from msgspec import Struct
 from benchmarks.fleet import Fleet
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PublishError
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 
 

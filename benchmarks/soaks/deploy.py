@@ -27,7 +27,7 @@ import yaml
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, scene, until
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 

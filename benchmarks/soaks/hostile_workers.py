@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 
 QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches")

@@ -20,9 +20,9 @@ import aiohttp
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene
 from postroom import asend_event, configure
+from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
 from postroom.live.token import issue
-from postroom.wire.message import new_id
 from testbed.live_client import LiveClient, Reload, Transport
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE

@@ -14,8 +14,8 @@ from urllib.parse import unquote, urlsplit
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.subscription import in_hand_limit
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 

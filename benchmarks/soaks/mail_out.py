@@ -13,9 +13,9 @@ from aiosmtpd.smtp import Envelope
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 from testbed.smtp import CUT, SILENT, MailServer
 from testbed.waiting import STARTING
 

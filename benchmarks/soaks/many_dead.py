@@ -15,8 +15,8 @@ from pathlib import Path
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, scene, until
+from postroom.base.wire.message import Message, new_ids
 from postroom.brokers.base import Broker
-from postroom.wire.message import Message, new_ids
 
 ERROR = "the mailbox is full"  # of every fourth
 MOST_MB = 60  # a command that knows no event takes about 35

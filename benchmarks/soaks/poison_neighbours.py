@@ -8,9 +8,9 @@ import time
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import SweepAction
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 
 HARD = "was killed at its hard time limit"

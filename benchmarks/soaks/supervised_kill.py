@@ -13,8 +13,8 @@ from pathlib import Path
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, kill, scene, serving_executors_of, until
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.supervisord import Supervisord
 from testbed.waiting import STARTING

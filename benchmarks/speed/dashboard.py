@@ -10,12 +10,12 @@ import msgspec
 
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id, new_ids
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.connect import connect
 from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id, new_ids
 from testbed.rabbit import RabbitNode
 
 QUEUES = 1_000

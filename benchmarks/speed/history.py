@@ -29,11 +29,11 @@ from benchmarks.speed import jobs
 from benchmarks.speed.bench import Bench, rounds
 from benchmarks.speed.jobs_bench import Project
 from postroom import queue_json_publish_many
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow
 from postroom.history.attempt import Attempt
 from postroom.history.store import HistoryStore, store_of
-from postroom.settings import HistoryOptions
-from postroom.wire.message import new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 

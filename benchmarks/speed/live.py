@@ -17,8 +17,8 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
+from postroom.base.wire.message import Message, new_id
 from postroom.live.send import EVENTS, TO
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 

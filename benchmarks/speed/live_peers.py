@@ -22,8 +22,8 @@ from benchmarks.scene import ROOT, Scene, scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
 from benchmarks.speed.bench import PEERS_PYTHON
 from postroom import configure
+from postroom.base.wire.message import Message, new_id
 from postroom.live.send import EVENTS, TO
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 

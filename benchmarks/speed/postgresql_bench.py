@@ -20,8 +20,8 @@ from benchmarks.result import progress
 from benchmarks.scene import Scene, until
 from benchmarks.speed.bench import MOST_DRAINED, PEERS_PYTHON, Bench, Figures, Start
 from postroom import Queue, queue_json_publish_many
+from postroom.base.wire.message import new_id
 from postroom.brokers.session import Delivery, Session
-from postroom.wire.message import new_id
 from testbed.postgres import Postgres
 from testbed.rabbit import kill_group
 from testbed.waiting import PATIENCE

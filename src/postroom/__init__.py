@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from postroom.base.wire.event import Event, Progress
 from postroom.errors import StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
@@ -27,7 +28,6 @@ from postroom.runtime.configuration import Configuration
 from postroom.runtime.extensions import Builtin, Extensions
 from postroom.runtime.registry import Registry
 from postroom.runtime.runtime import Runtime, configure, start
-from postroom.wire.event import Event, Progress
 
 if TYPE_CHECKING:
     from postroom.extensions.event_status import EventStatus, aevent_status, event_status
@@ -133,7 +133,7 @@ def __getattr__(name: str) -> object:
         raise AttributeError(missing)
     from dis import opname
 
-    from postroom.guesses import NAMES
+    from postroom.base.text.guesses import NAMES
 
     if name not in NAMES:
         raise AttributeError(missing)

@@ -21,10 +21,10 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     It is idempotent. Raises PostroomError for an unsupported database, and SettingsError."""
     from alembic import op
 
+    from postroom.base.url import checked_namespace, namespace_of
     from postroom.operate.deploy.sql import statements
     from postroom.outbox.dialect import vendor_of
     from postroom.runtime.runtime import settings
-    from postroom.url import checked_namespace, namespace_of
 
     if namespace is None:
         url = settings().broker

@@ -10,13 +10,13 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox
 from postroom.extensions.results.application_table import translated
 from postroom.outbox import tables
 from postroom.outbox.dialect import Dialect
 from postroom.publish.publish import publish_now, surrounded
-from postroom.wire.message import Message
 
 from .broker import SimulatedBroker
 from .kernel import Thread, Waiters, current

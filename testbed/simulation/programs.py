@@ -9,7 +9,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from typing import Any
 
-from postroom.child_processes import PR_SET_PDEATHSIG
+from postroom.base.system.child_processes import PR_SET_PDEATHSIG
 from postroom.executor import executor
 from postroom.executor.protocol import Declared, Fork, Forked, Start
 from postroom.executor.worker_log import WorkerLog

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any
 
-from postroom import child_processes, disks, threads
+from postroom.base.system import child_processes, disks, threads
 from postroom.executor import executor, fork, report, slot
 
 from . import blocking, programs, sockets

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from postroom import BatchWorker, DeadLetter, Queue, Worker, assign_queue, on_buried
+from postroom.base.wire.event import Event
 from postroom.queues.middleware import around_consume
-from postroom.wire.event import Event
 
 from .acts import note
 

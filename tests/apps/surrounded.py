@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from postroom import BatchWorker, Queue, assign_queue
+from postroom.base.wire.event import Event
+from postroom.base.wire.message import Message
 from postroom.queues.middleware import around_consume, around_publish
-from postroom.wire.event import Event
-from postroom.wire.message import Message
 
 from .acts import ACTS, Act, act, note
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.url import in_namespace
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import SettingsError
 from postroom.runtime.runtime import override, settings
-from postroom.url import in_namespace
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
+from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
-from postroom.wire.message import Message
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, messages
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from textwrap import dedent
 from typing import Any
 
+from postroom.base.wire import headers as h
 from postroom.brokers.base import SweepAction
 from postroom.brokers.connect import connect
-from postroom.wire import headers as h
 from testbed.waiting import PATIENCE, eventually
 from tests.project import Project
 

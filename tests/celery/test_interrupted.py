@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from testbed.simulation.broker import SimulatedSession
 from testbed.waiting import PATIENCE
 from tests.celery.shop import Shop

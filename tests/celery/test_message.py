@@ -5,8 +5,8 @@ import pytest
 from kombu import compression, serialization
 from kombu.exceptions import ContentDisallowed
 
+from postroom.base.wire.codec import Codec, parse
 from postroom.celery.message import JSON, TaskMessage, body_of, headers_of, pack, properties_of
-from postroom.wire.codec import Codec, parse
 
 CANVAS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
 CODEC = Codec(TaskMessage)

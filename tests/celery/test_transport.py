@@ -10,8 +10,8 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from postroom import configure
+from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
-from postroom.wire import headers as h
 
 from .caller import APP, calling
 from .published import app, record

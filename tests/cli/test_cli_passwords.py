@@ -8,11 +8,11 @@ from urllib.parse import quote
 
 import pytest
 
+from postroom.base.settings import Settings
+from postroom.base.url import masked, split
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import SettingsError
-from postroom.settings import Settings
-from postroom.url import masked, split
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 

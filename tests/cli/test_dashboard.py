@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, Route
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage

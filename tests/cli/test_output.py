@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from postroom import cli
+from postroom.base.formatting import clipped, moment, payload, span
+from postroom.base.text.printable import json_line, safe, safe_lines
+from postroom.base.wire.headers import NAME
+from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
+from postroom.cli.supervise.output import Output
 from postroom.cli.verbs import typed
-from postroom.operate.formatting import clipped, moment, payload, span
-from postroom.printable import json_line, safe, safe_lines
 from postroom.runtime.runtime import override
-from postroom.supervise.output import Output
-from postroom.wire.headers import NAME
-from postroom.wire.message import Message
 from testbed.waiting import PATIENCE
 from tests.project import Project
 

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
+from postroom.base.wire.headers import DIED, PUT_OFF, REASON
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from postroom.wire.headers import DIED, PUT_OFF, REASON
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
 

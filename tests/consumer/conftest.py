@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from postroom.wire.message import new_id
+from postroom.base.wire.message import new_id
 from tests.brokers.conformance.site import new_queue
 from tests.consumer.stage import Stage
 

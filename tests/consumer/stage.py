@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.executor.fork import TEMPLATE_NAME
-from postroom.wire import headers as h
-from postroom.wire.message import Header, Message, new_id
 from testbed.waiting import PATIENCE, eventually
 from testbed.written import whole_lines
 from tests.forked import Process

@@ -2,8 +2,8 @@
 
 import pytest
 
+from postroom.base.wire import headers as h
 from postroom.brokers.questions import Cancelling
-from postroom.wire import headers as h
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 

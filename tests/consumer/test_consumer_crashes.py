@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, children, kill

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
+from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.wire import headers as h
 from postroom.operate.health import run_checks
 from postroom.operate.health.listing import listing
 from postroom.operate.health.problems import ProblemFinder
-from postroom.policy.checks import Bounds, CheckState
-from postroom.wire import headers as h
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage, kill

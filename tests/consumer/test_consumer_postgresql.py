@@ -7,7 +7,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from testbed.postgres import Postgres, Replica
 from testbed.proxy import Proxy
 from tests.brokers.conformance.site import new_queue

@@ -2,10 +2,10 @@
 
 import pytest
 
-from postroom.policy.report import Running
-from postroom.wire import headers as h
-from postroom.wire.event import Progress
-from postroom.wire.message import Message, new_id
+from postroom.base.policy.report import Running
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage

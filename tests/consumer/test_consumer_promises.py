@@ -10,8 +10,8 @@ import time
 import pytest
 
 from postroom import event_status
+from postroom.base.wire import headers as h
 from postroom.brokers.base import SweepAction
-from postroom.wire import headers as h
 from testbed.simulation.kernel import Process
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.test_key_order import publish

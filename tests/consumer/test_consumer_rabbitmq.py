@@ -9,8 +9,8 @@ from typing import Any
 import pika
 import pytest
 
-from postroom.wire import headers as h
-from postroom.wire.message import Header
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE

@@ -17,10 +17,10 @@ import pika
 import pytest
 
 from postroom import Queue, aqueue_json_request, queue_json_publish, queue_json_request
+from postroom.base.wire import headers as h
 from postroom.errors import NoReply, PostroomError, RequestFailed, WrongPayload
 from postroom.runtime import runtime
 from postroom.runtime.runtime import override
-from postroom.wire import headers as h
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage, children

@@ -1,6 +1,6 @@
 """Urgent events start before those that a consumer holds already."""
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from tests.consumer.stage import Stage
 
 

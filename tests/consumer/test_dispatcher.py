@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.consumer.dispatcher import Dispatcher
 from postroom.consumer.executor_process import ExecutorProcess
@@ -17,7 +18,6 @@ from postroom.consumer.pool_size import PoolSize
 from postroom.consumer.queue_state import QueueState
 from postroom.executor.protocol import QueueDeclaration
 from postroom.queues.assign import WorkerKind
-from postroom.wire.message import Message
 
 
 class Pool:

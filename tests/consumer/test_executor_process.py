@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.session import Delivery
 from postroom.consumer import executor_process
 from postroom.consumer.executor_process import ExecutorProcess
@@ -12,7 +13,6 @@ from postroom.executor.failure import Recalled
 from postroom.executor.protocol import QueueDeclaration, Start
 from postroom.executor.slot import Slot
 from postroom.queues.assign import WorkerKind
-from postroom.wire.message import Message, new_id
 
 DECLARED = QueueDeclaration(
     name="q", kind=WorkerKind.FUNCTION, max_attempts=1, backoff=1.0, max_crashes=1, max_bytes=1000

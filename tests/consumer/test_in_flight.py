@@ -1,8 +1,8 @@
 """What a consumer remembers through a lost connection."""
 
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.consumer.in_flight import InFlight, InFlightState
-from postroom.wire.message import Message
 
 
 def test_an_acknowledged_event_runs_again_after_the_database_was_rewound() -> None:

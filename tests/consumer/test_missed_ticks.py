@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from postroom import Tick
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.consumer.schedule_publisher import event_id
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import new_queue
 from tests.consumer.simulated import SimulatedStage

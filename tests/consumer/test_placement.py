@@ -2,7 +2,7 @@
 
 import signal
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from testbed.waiting import PATIENCE
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage

@@ -3,6 +3,8 @@
 import asyncio
 from types import SimpleNamespace
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.consumer.in_flight import Cancelled, InFlight
 from postroom.consumer.log import Log
@@ -11,8 +13,6 @@ from postroom.consumer.queue_state import QueueState
 from postroom.consumer.settlement import Settlement
 from postroom.executor.protocol import QueueDeclaration
 from postroom.queues.assign import WorkerKind
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 
 def test_a_consumer_keeps_one_marked_event_whatever_their_queues():

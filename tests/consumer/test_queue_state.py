@@ -6,6 +6,9 @@ from typing import Any
 
 import pytest
 
+from postroom.base.policy.verdict import Ack
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.session import Delivery
 from postroom.consumer import settlement
 from postroom.consumer.in_flight import InFlight, InFlightEvent, InFlightState
@@ -13,10 +16,7 @@ from postroom.consumer.log import Log
 from postroom.consumer.queue_state import QueueState
 from postroom.consumer.settlement import Settlement
 from postroom.executor.protocol import QueueDeclaration
-from postroom.policy.verdict import Ack
 from postroom.queues.assign import WorkerKind
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
 
 DECLARATION = QueueDeclaration(
     name="q", kind=WorkerKind.FUNCTION, max_attempts=3, backoff=1, max_crashes=3, max_bytes=1000, timeout=None

@@ -6,13 +6,13 @@ from itertools import count
 
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.consumer import rate_limits
 from postroom.consumer.in_flight import InFlightEvent
 from postroom.consumer.rate_limits import RateLimits
 from postroom.queues.queue import Throttle
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 
 class Clock:

@@ -5,7 +5,7 @@ import pty
 import socket
 import time
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 

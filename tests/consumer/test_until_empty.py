@@ -7,9 +7,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.relay.sources import opened_with
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.waiting import PATIENCE
 

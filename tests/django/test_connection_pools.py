@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from postroom.wire.message import new_id
+from postroom.base.wire.message import new_id
 from testbed.waiting import PATIENCE
 
 WORKERS = """

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message, new_id
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.waiting import eventually

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message, new_id
 from testbed.database import Database
 from testbed.drivers import named
 from testbed.pgbouncer import PgBouncer
@@ -143,7 +143,7 @@ def test_an_entry_of_a_stream_is_part_of_the_transaction_too(shop: Shop) -> None
         """
 from postroom.runtime.runtime import broker
 from postroom.publish.publish import send
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 first = broker().newest("things.stream").message.id
 event = Message(new_id(), b"1", {}, 0.0)
 with transaction.atomic():
@@ -352,7 +352,7 @@ from django.test import TestCase, TransactionTestCase
 from postroom import queue_json_publish
 from postroom.runtime.runtime import broker
 from postroom.testing import PostroomMixin
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 
 def invite():
     queue_json_publish("invites", {"email": "a@x"})

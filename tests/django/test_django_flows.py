@@ -18,6 +18,6 @@ def test_a_killed_flow_has_each_effect_once(shop: Shop) -> None:
 
 
 def _message(body: str) -> object:
-    from postroom.wire.message import Message, new_id
+    from postroom.base.wire.message import Message, new_id
 
     return Message(new_id(), body.encode(), {}, 0.0)

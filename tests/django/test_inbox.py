@@ -15,8 +15,8 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message
 from testbed.database import Database, sqlite_database
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests import forked

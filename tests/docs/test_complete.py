@@ -8,11 +8,11 @@ import pytest
 
 import postroom
 from postroom import errors
+from postroom.base.settings import SETTINGS
+from postroom.base.wire import headers
 from postroom.cli.main import add_common_arguments, verb_module
 from postroom.cli.verbs import VERBS
 from postroom.queues.assign import assign_queue
-from postroom.settings import SETTINGS
-from postroom.wire import headers
 
 from .pages import ROOT
 

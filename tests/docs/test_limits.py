@@ -9,9 +9,9 @@ import pytest
 
 import postroom
 from postroom import Queue
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire.message import check_id
 from postroom.errors import DeclarationError, PostroomError
-from postroom.settings import HistoryOptions
-from postroom.wire.message import check_id
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "limits.md"
 MIB, MB, HOUR, DAY = 1 << 20, 10**6, 3600, 86_400

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message, new_id
 from testbed.push_services import PushServices
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from postroom import BatchWorker, Event, assign_queue, current_events, queue_json_publish_many
+from postroom.base.wire import headers as h
 from postroom.testing.room import Room
-from postroom.wire import headers as h
 from tests.consumer.simulated import SimulatedStage
 from tests.consumer.stage import Stage
 

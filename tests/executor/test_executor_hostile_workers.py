@@ -3,7 +3,7 @@
 import os
 import signal
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 from tests.consumer.stage import Stage, alive, children
 
 

@@ -19,11 +19,11 @@ from postroom import (
     notify_flow,
     queue_json_publish,
 )
+from postroom.base.wire.headers import TRACEBACK
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
 from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
-from postroom.wire.headers import TRACEBACK
 
 
 @pytest.fixture(autouse=True)

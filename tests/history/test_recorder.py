@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from postroom import Queue
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, DeclarationError, SettingsError
 from postroom.history import recorder
 from postroom.history.attempt import CUT_OFF
 from postroom.history.store import HistoryStore
 from postroom.runtime.runtime import settings
-from postroom.settings import HistoryOptions
-from postroom.wire.message import Message
 from testbed.waiting import PATIENCE, eventually
 from tests.consumer.conftest import anywhere, stage  # noqa: F401
 from tests.project import MAIN, PATIENT_FLUSH

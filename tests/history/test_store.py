@@ -9,6 +9,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import schema
 from postroom.brokers.segments import GapRow
@@ -16,8 +18,6 @@ from postroom.errors import BrokerError
 from postroom.history import store as store_module
 from postroom.history.attempt import Attempt, LogLine
 from postroom.history.store import UNRECORDED, HistoryStore
-from postroom.settings import HistoryOptions
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 
 TABLES = ["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)]

@@ -25,6 +25,8 @@ from postroom import (
     queue_json_publish,
     queue_json_publish_many,
 )
+from postroom.base.wire.headers import CANCELS
+from postroom.base.wire.message import Message
 from postroom.errors import NotPublished, PostroomError
 from postroom.live import revoke
 from postroom.live.from_browsers import PUBLISHER, Refused
@@ -32,8 +34,6 @@ from postroom.live.outcomes import tell_publishers
 from postroom.live.token import issue
 from postroom.runtime import runtime
 from postroom.testing.room import Room
-from postroom.wire.headers import CANCELS
-from postroom.wire.message import Message
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually
 from tests.live.conftest import Server, token

@@ -12,10 +12,10 @@ import aiohttp
 import pytest
 
 from postroom import asend_event, configure
+from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
 from postroom.live.send import EVENTS
 from postroom.runtime import runtime
-from postroom.wire.message import new_id
 from testbed.live_client import LiveClient, Reload, Transport
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
+from postroom.base.wire.message import Message
 from postroom.brokers.stream import Entry
 from postroom.live import window as window_module
 from postroom.live.window import Ahead, Window, position_of
-from postroom.wire.message import Message
 
 
 def entry(offset: int, to: str = "all", key: str = "", event_id: str = "", body: bytes = b"1") -> Entry:

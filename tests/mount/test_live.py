@@ -9,10 +9,10 @@ import pytest
 from playwright.sync_api import Browser
 
 from postroom import configure, send_event
+from postroom.base.system.threads import in_background
 from postroom.live import revoke
 from postroom.mount.live_server import STREAM_LIFETIME
 from postroom.runtime import runtime
-from postroom.threads import in_background
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually
 from tests.consumer.stage import Stage

@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.policy.checks import CheckState
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.consumer.metrics import Metrics
 from postroom.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
@@ -13,9 +16,6 @@ from postroom.history.store import store_of
 from postroom.operate.health import prometheus
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder
-from postroom.policy.checks import CheckState
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
 

@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.wire.message import Message
 from testbed import drivers
 from testbed.database import Database
 from testbed.waiting import PATIENCE

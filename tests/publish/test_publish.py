@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from postroom import Queue, aqueue_json_publish, queue_json_publish, queue_json_publish_many
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import MAX_HEADERS_BYTES, Message
 from postroom.errors import PostroomError, UnknownQueue, WrongPayload
 from postroom.queues import middleware
 from postroom.runtime import runtime
-from postroom.wire import headers as h
-from postroom.wire.message import MAX_HEADERS_BYTES, Message
 
 
 @dataclass

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.wire.reply import Reply
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer

@@ -10,11 +10,11 @@ import sys  # noqa: E402
 import time  # noqa: E402
 
 from postroom import configure  # noqa: E402
+from postroom.base.wire.message import Message, new_id  # noqa: E402
 from postroom.outbox.connection import write  # noqa: E402
 from postroom.outbox.database import Database  # noqa: E402
 from postroom.outbox.dialect import dialect_of  # noqa: E402
 from postroom.relay.background_relay import BackgroundRelay  # noqa: E402
-from postroom.wire.message import Message, new_id  # noqa: E402
 
 
 def opened(file: str) -> Database:

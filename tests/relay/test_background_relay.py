@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.memory import MemoryBroker
 from postroom.errors import NotPublished
 from postroom.outbox.connection import write
 from postroom.outbox.database import Database
 from postroom.relay import background_relay
 from postroom.relay.background_relay import BackgroundRelay
-from postroom.wire.message import Message, new_id
 from testbed.database import Database as Server
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.fork import in_fork

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from postroom import Queue, cancel_event, configure, queue_json_publish, queue_json_publish_many
+from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
 from postroom.errors import NotPublished, OutboxError, PublishUnknown
 from postroom.outbox.connection import write
 from postroom.outbox.database import Database
 from postroom.outbox.dialect import dialect_of
 from postroom.relay.drain import drain
-from postroom.wire.message import Message
 from testbed.database import Database as Server
 from testbed.waiting import eventually
 

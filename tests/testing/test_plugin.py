@@ -24,6 +24,7 @@ from postroom import (
     queue_json_publish,
     queue_json_publish_many,
 )
+from postroom.base.wire.message import Message
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.live import send_event
 from postroom.runtime import runtime
@@ -31,7 +32,6 @@ from postroom.runtime.runtime import broker, settings
 from postroom.testing.drain import NotConsumed
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room, open_room
-from postroom.wire.message import Message
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from fastapi import FastAPI
 
 from postroom import BatchWorker, DeadLetter, Event, Worker, around_consume, around_publish, lifespan, on_buried
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 
 
 @lifespan

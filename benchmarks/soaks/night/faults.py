@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from benchmarks.scene import until
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
 
 from .shop import DISK_SIZE, Shop

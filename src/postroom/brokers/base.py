@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import Struct
 
+from postroom.base.policy.report import InHand, WorkerReport, complete
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import Reply
 from postroom.errors import BrokerError
-from postroom.policy.report import InHand, WorkerReport, complete
-from postroom.wire.message import Headers, Message
-from postroom.wire.reply import Reply
 
 from .questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Cancel, Cancelling, Question, StatusQuestion
 from .segments import SegmentTables

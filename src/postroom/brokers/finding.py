@@ -6,8 +6,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from postroom.disks import Disk
-from postroom.policy.checks import CheckState, Level
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.system.disks import Disk
 
 
 class Finding(Struct, frozen=True):

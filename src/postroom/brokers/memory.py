@@ -15,11 +15,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.policy.urgent import most_urgent
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.reply import Reply
 from postroom.errors import BrokerError, Unsupported
-from postroom.policy.urgent import most_urgent
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, new_id
-from postroom.wire.reply import Reply
 
 from .base import Broker, EventState, Figures, Found, MoveCallback, SweepAction
 from .finding import Finding, risk

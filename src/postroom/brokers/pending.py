@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING, Final
 
+from postroom.base.wire.reply import Reply
 from postroom.errors import NoReply, NotPublished
-from postroom.wire.reply import Reply
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # only requests need it

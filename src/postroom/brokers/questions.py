@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from postroom.policy.report import InHand, WorkerReport
+from postroom.base.policy.report import InHand, WorkerReport
 
 ANSWER_TIMEOUT = 2.0
 """Seconds that a consumer may take to answer a question about one event."""

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from postroom.base.pasted import trimmed
 from postroom.errors import SettingsError
-from postroom.pasted import trimmed
 
 _OTHER_NAMES: Final = {
     "postgresql_password": ("postgres_password", "pgpassword", "db_password", "database_password", "password"),

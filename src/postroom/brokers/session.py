@@ -9,9 +9,9 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
-from postroom.wire.reply import Reply
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import Reply
 
 from .questions import Answer, Question
 

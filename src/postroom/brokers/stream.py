@@ -4,8 +4,8 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.errors import BrokerError
-from postroom.wire.message import Message
 
 STREAM_SUFFIX = ".stream"
 """Ends the name of every stream. A stream is an append-only log with any number of readers."""

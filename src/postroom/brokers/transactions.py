@@ -5,7 +5,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 
 Execute = Callable[[str, Sequence[Any]], int]
 """Runs a statement with ``%s`` placeholders. Returns the number of rows that it has found or written."""

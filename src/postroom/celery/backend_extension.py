@@ -5,6 +5,7 @@ from typing import Any
 
 from celery import Celery
 
+from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, problem
 from postroom.extensions.results.results import results, results_beside
@@ -13,7 +14,6 @@ from postroom.runtime.attempt import Attempt
 from postroom.runtime.database import HOW_TO_GIVE
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
-from postroom.settings import CELERY_PREFIX
 
 from .chords import is_duplicate
 from .result_rows import QUEUE

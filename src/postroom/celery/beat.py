@@ -20,6 +20,7 @@ from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
+from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, warning
 from postroom.errors import DeclarationError
@@ -30,7 +31,6 @@ from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt, current_event
 from postroom.runtime.extension import Extension, Handler, PlannedSchedule
 from postroom.runtime.runtime import current
-from postroom.settings import CELERY_PREFIX
 
 from .message import TaskMessage, body_of, headers_of
 

@@ -15,13 +15,13 @@ from kombu.matcher import match
 from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
+from postroom.base.policy.report import WorkerReport
+from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.operate.health.listing import in_broker
-from postroom.policy.report import WorkerReport
 from postroom.queues.discovery import celery_queue
 from postroom.relay import background_relay
 from postroom.runtime.runtime import broker, current, publish_timeout
-from postroom.settings import CELERY_PREFIX
 
 from . import revocations
 from .message import TaskMessage, body_of, headers_of, properties_of

@@ -13,13 +13,13 @@ from celery.app.defaults import DEFAULTS
 from celery.app.task import Task
 from kombu.common import Broadcast
 
+from postroom.base.formatting import counted
+from postroom.base.settings import CELERY_PREFIX
+from postroom.base.url import masked
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.finding import Finding, ok, problem, warning
-from postroom.operate.formatting import counted
 from postroom.queues import registry
 from postroom.runtime.extension import Extension
-from postroom.settings import CELERY_PREFIX
-from postroom.url import masked
 
 from .queues import priorities
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from celery import Celery
 from celery.utils.time import rate
 
+from postroom.base.settings import CELERY_PREFIX
+from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.queues.assign import AssignQueue
 from postroom.runtime.extension import ConsumerMoment, Extension, Prefork
 from postroom.runtime.runtime import current
-from postroom.settings import CELERY_PREFIX
-from postroom.wire.headers import MAX_NAME_LENGTH
 
 from . import beat
 from .message import TaskMessage

@@ -11,10 +11,10 @@ from celery.fixups.django import DjangoFixup
 from celery.utils.log import ColorFormatter
 from celery.utils.nodenames import default_nodename
 
+from postroom.base.settings import CELERY_PREFIX
+from postroom.base.text.log_lines import Escaping
 from postroom.executor.worker_log import WorkerLog
-from postroom.log_lines import Escaping
 from postroom.runtime.extension import ConsumerMoment
-from postroom.settings import CELERY_PREFIX
 
 
 class Lifecycle:

@@ -7,11 +7,11 @@ from amqp import NotFound  # type: ignore[import-untyped]
 from celery import Celery
 from kombu.exceptions import OperationalError
 
+from postroom.base.formatting import counted
+from postroom.base.url import masked_url
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.move import Moved
-from postroom.operate.formatting import counted
 from postroom.queues.discovery import celery_queue
-from postroom.url import masked_url
 
 from .publishing import publish_task, publishing_app
 from .queues import names

@@ -20,6 +20,9 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
 
+from postroom.base.settings import CELERY_PREFIX
+from postroom.base.system.threads import start
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
 from postroom.consumer.shared_log import read_record
@@ -28,9 +31,6 @@ from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import Runtime, broker, current, publish_timeout
-from postroom.settings import CELERY_PREFIX
-from postroom.threads import start
-from postroom.wire.message import Message, new_id
 
 from . import interrupted
 from .message import TaskMessage, body_of, headers_of

@@ -4,11 +4,11 @@ import sys
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from postroom.base.wire.message import Message
 from postroom.publish.publish import send
 from postroom.publish.uncommitted import uncommitted
 from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current
-from postroom.wire.message import Message
 
 _bodies: Final[WeakKeyDictionary[Uncommitted, bytes]] = WeakKeyDictionary()
 """The tasks that wait for a commit. An entry ends with its transaction."""

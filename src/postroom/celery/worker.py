@@ -15,11 +15,11 @@ from celery.utils.time import maybe_make_aware
 from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
 from postroom.queues import exception_text
 from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
 from postroom.runtime.attempt import Attempt, current_attempt
-from postroom.wire import headers as h
-from postroom.wire.message import Headers
 
 from . import async_tasks, interrupted
 from .message import TaskMessage, body_of, headers_of, properties_of

@@ -6,11 +6,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from postroom.base.settings import DJANGO, Settings
+from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.printable import show
 from postroom.runtime import runtime
-from postroom.settings import DJANGO, Settings
 
 from .errors import UsageError
 
@@ -72,7 +72,7 @@ def _configure_log() -> None:
     ``postroom.management``, which are not fatal, are shown."""
     import logging  # --help does without
 
-    from postroom.log_lines import Escaping
+    from postroom.base.text.log_lines import Escaping
 
     logging.getLogger("postroom").addHandler(logging.NullHandler())
     handler = logging.StreamHandler()

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from postroom.base.formatting import moment, span
+from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.events import audit
-from postroom.operate.formatting import moment, span
-from postroom.printable import json_line, safe, show
 
 from .app_and_broker import broker_for
 from .input import positive

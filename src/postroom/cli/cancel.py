@@ -7,9 +7,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from postroom.base.text.printable import safe, show
 from postroom.brokers.base import Broker
 from postroom.operate.events.purge import cancel
-from postroom.printable import safe, show
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record

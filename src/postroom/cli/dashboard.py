@@ -7,9 +7,9 @@ import signal
 import threading
 from typing import Any
 
+from postroom.base.settings import DJANGO
+from postroom.base.text.printable import show
 from postroom.errors import PostroomError
-from postroom.printable import show
-from postroom.settings import DJANGO
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError

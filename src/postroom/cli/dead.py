@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
+from postroom.base.formatting import count, counted, first_line, moment, named, payload, payload_fields
+from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
 from postroom.operate.events import dead
-from postroom.operate.formatting import count, counted, first_line, moment, named, payload, payload_fields
-from postroom.printable import json_line, safe, safe_lines, show
 from postroom.queues.dead_letter import Letter, letter
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .app_and_broker import broker_for, broker_with_queue
 from .errors import UsageError

@@ -7,6 +7,7 @@ with an account that has it.
 from collections.abc import Iterator
 from typing import Any
 
+from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import CANCELLED
 from postroom.consumer.metrics_records import METRICS
@@ -19,7 +20,6 @@ from postroom.live.send import EVENTS, REVOKED
 from postroom.operate.events.audit import AUDIT
 from postroom.operate.health.alerts import STREAM
 from postroom.operate.queue_names import check
-from postroom.printable import show
 from postroom.queues import registry
 from postroom.runtime.runtime import settings
 

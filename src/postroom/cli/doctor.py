@@ -3,9 +3,9 @@
 import sys
 from typing import Any
 
+from postroom.base.text.printable import json_line, safe, safe_record
 from postroom.brokers.finding import Finding
 from postroom.operate.health.doctor import diagnose
-from postroom.printable import json_line, safe, safe_record
 
 from .app_and_broker import settings_for
 from .verbs import typed

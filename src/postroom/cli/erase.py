@@ -7,10 +7,10 @@ field. The command first shows how much it has found in each place. ``postroom s
 import sys
 from typing import Any
 
-from postroom.matching import Value
+from postroom.base.formatting import count, counted
+from postroom.base.text.matching import Value
+from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.events.erase import NEVER_REACHED, Report, erase
-from postroom.operate.formatting import count, counted
-from postroom.printable import json_line, safe, show
 
 from .app_and_broker import broker_for
 from .input import confirmed

@@ -7,14 +7,14 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.formatting import first_line, moment, payload, payload_fields, span
+from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.errors import PostroomError
 from postroom.history.attempt import Attempt
 from postroom.operate.events.story import Story, locate, story, without_queue
-from postroom.operate.formatting import first_line, moment, payload, payload_fields, span
 from postroom.operate.queue_names import check
-from postroom.printable import json_line, safe, safe_lines, show
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .app_and_broker import broker_for
 from .search import hit_fields, hit_table

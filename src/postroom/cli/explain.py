@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from postroom.policy.checks import CheckState
+from postroom.base.policy.checks import CheckState
 
 STATES = [state.value for state in CheckState] + ["no-metrics"]
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.formatting import UNKNOWN, count, moment, span
+from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events import flow_details, flows
 from postroom.operate.events.flow_details import Step
-from postroom.operate.formatting import UNKNOWN, count, moment, span
 from postroom.operate.queue_names import known
-from postroom.printable import json_line, safe, safe_lines, show
 
 from .app_and_broker import broker_for, broker_with_queue
 from .input import positive

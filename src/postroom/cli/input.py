@@ -5,9 +5,9 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from postroom.printable import show
-from postroom.settings import DEFAULT_GRACE
-from postroom.url import masked
+from postroom.base.settings import DEFAULT_GRACE
+from postroom.base.text.printable import show
+from postroom.base.url import masked
 
 from .errors import UsageError
 

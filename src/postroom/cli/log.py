@@ -4,7 +4,7 @@ import logging
 import sys
 from typing import Any
 
-from postroom.log_lines import Lines, LogStyle
+from postroom.base.text.log_lines import Lines, LogStyle
 
 from .verbs import typed
 

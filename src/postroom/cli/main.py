@@ -14,10 +14,10 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from postroom.base.text.guesses import command_hint, wrong_flag
+from postroom.base.text.printable import json_escaped, safe_record, show
+from postroom.base.url import is_text, masked
 from postroom.errors import PostroomError, did_you_mean
-from postroom.guesses import command_hint, wrong_flag
-from postroom.printable import json_escaped, safe_record, show
-from postroom.url import is_text, masked
 
 from .errors import UsageError
 from .verbs import VERBS, typed

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.formatting import first_line
+from postroom.base.text.printable import show
 from postroom.errors import PostroomError
-from postroom.operate.formatting import first_line
-from postroom.printable import show
 
 from .app_and_broker import broker_for
 from .input import address, url
@@ -54,7 +54,7 @@ def run(args: Any) -> None:
 
 
 async def _serve(listen: tuple[str, int], pages: Mapping[str, Callable[[], str]], kind: str) -> None:
-    from postroom.endpoint import serve
+    from postroom.base.system.endpoint import serve
 
     stopped = asyncio.Event()
 

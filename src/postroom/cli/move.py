@@ -7,17 +7,17 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from postroom.base.formatting import counted
+from postroom.base.pasted import broker_url
+from postroom.base.settings import names_database
+from postroom.base.text.printable import safe, show
+from postroom.base.url import masked
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events.move import move
-from postroom.operate.formatting import counted
-from postroom.pasted import broker_url
-from postroom.printable import safe, show
 from postroom.queues.discovery import load_celery
 from postroom.runtime import runtime
 from postroom.runtime.runtime import connect, settings
-from postroom.settings import names_database
-from postroom.url import masked
 
 from .app_and_broker import broker_for
 from .output import Progress

@@ -4,8 +4,8 @@ import shutil
 import sys
 from collections.abc import Sequence
 
-from postroom.operate.formatting import clipped
-from postroom.printable import safe
+from postroom.base.formatting import clipped
+from postroom.base.text.printable import safe
 
 
 def table(heads: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = (), fit: bool = False) -> str:

@@ -7,12 +7,12 @@ traceback is printed once.
 import time
 from typing import Any
 
-from postroom.operate.formatting import UNKNOWN, clipped, first_line, payload, payload_fields, span, with_name
-from postroom.policy.failures import places
-from postroom.printable import json_line, safe, safe_lines, show
-from postroom.wire import headers as h
-from postroom.wire.event import event_of
-from postroom.wire.message import Message
+from postroom.base.formatting import UNKNOWN, clipped, first_line, payload, payload_fields, span, with_name
+from postroom.base.policy.failures import places
+from postroom.base.text.printable import json_line, safe, safe_lines, show
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import event_of
+from postroom.base.wire.message import Message
 
 from .app_and_broker import broker_with_queue
 from .input import positive

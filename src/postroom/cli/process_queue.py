@@ -4,8 +4,8 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.settings import DEFAULT_GRACE
 from postroom.queues.discovery import celery_queue
-from postroom.settings import DEFAULT_GRACE
 
 from .app_and_broker import application_for
 from .errors import UsageError
@@ -92,7 +92,7 @@ def run(args: Any) -> int:
     if args.loglevel is not None:
         os.environ["CELERY_LOG_LEVEL"] = args.loglevel  # Celery passes it to its own processes in this way
     flags = {} if args.broker is None else {"broker": args.broker}
-    from postroom.child_processes import hear_signals, restore_python_path
+    from postroom.base.system.child_processes import hear_signals, restore_python_path
 
     from .log import log_to_stderr
 

@@ -6,14 +6,14 @@ from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, getincrementaldecoder
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from postroom.base.formatting import counted
+from postroom.base.text.printable import show
+from postroom.base.wire.codec import BadBody, parse
 from postroom.errors import PostroomError, PublishError, WrongPayload
-from postroom.operate.formatting import counted
 from postroom.operate.queue_names import check
-from postroom.printable import show
 from postroom.publish.publish import message_of, queue_json_publish, queue_json_publish_many
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.wire.codec import BadBody, parse
 
 from .app_and_broker import broker_for
 from .errors import UsageError

@@ -3,10 +3,10 @@
 import sys
 from typing import Any
 
+from postroom.base.formatting import counted
+from postroom.base.text.printable import show
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.operate.events.purge import purge, purge_dead
-from postroom.operate.formatting import counted
-from postroom.printable import show
 from postroom.queues import registry
 
 from .app_and_broker import application_for, broker_for, broker_with_queue

@@ -6,19 +6,19 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
+from postroom.base.policy.checks import CheckState, working
+from postroom.base.text.printable import json_line, safe, show
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
 from postroom.errors import BrokerError
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.outbox import look
-from postroom.operate.formatting import UNKNOWN, count, counted, first_line, per_second, span
 from postroom.operate.health.figures import of_listed
 from postroom.operate.health.listing import ListedQueue, Listing, listing, with_flows
 from postroom.operate.health.run_checks import declared_bounds, judged
 from postroom.operate.queue_names import overdue
 from postroom.outbox.database import Waiting
-from postroom.policy.checks import CheckState, working
-from postroom.printable import json_line, safe, show
 from postroom.relay.sources import sources
 
 from .app_and_broker import broker_for

@@ -24,7 +24,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.child_processes import hear_signals
+    from postroom.base.system.child_processes import hear_signals
     from postroom.operate.import_application import load
     from postroom.relay.sources import sources
 

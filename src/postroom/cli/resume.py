@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from postroom.printable import show
+from postroom.base.text.printable import show
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record

@@ -6,9 +6,9 @@ published with a delay. A unique prefix of an id is enough.
 
 from typing import Any
 
-from postroom.operate.formatting import counted
-from postroom.printable import show
-from postroom.wire.headers import was_rescheduled
+from postroom.base.formatting import counted
+from postroom.base.text.printable import show
+from postroom.base.wire.headers import was_rescheduled
 
 from .app_and_broker import broker_with_queue
 from .cancel import for_each_id

@@ -24,8 +24,9 @@ def run(args: Any) -> None:
         os.environ["POSTROOM_BROKER"] = args.broker  # an argument would be visible to every user
     import asyncio
 
-    from postroom.child_processes import hear_signals
-    from postroom.supervise import run as supervise
+    from postroom.base.system.child_processes import hear_signals
+
+    from .supervise import run as supervise
 
     hear_signals()
     asyncio.run(supervise.run(app, args.grace, pool_flags(args), args.reload, args.json))

@@ -5,9 +5,9 @@ from typing import Any
 
 from msgspec import structs
 
-from postroom.operate.formatting import UNKNOWN, first_line, progress, span, with_name
+from postroom.base.formatting import UNKNOWN, first_line, progress, span, with_name
+from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.operate.health.listing import REPORT_TIMEOUT, listing
-from postroom.printable import json_line, safe, safe_lines, show
 
 from .app_and_broker import broker_for
 from .output import table

@@ -5,9 +5,9 @@
 
 from typing import Any
 
-from postroom.operate.formatting import first_line, moment
+from postroom.base.formatting import first_line, moment
+from postroom.base.text.printable import json_line, safe, show
 from postroom.operate.health.schedule_list import planned, publish_now
-from postroom.printable import json_line, safe, show
 
 from .app_and_broker import broker_for
 from .errors import UsageError

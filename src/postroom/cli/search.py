@@ -9,11 +9,7 @@ import sys
 import time
 from typing import Any
 
-from postroom.brokers.base import Broker
-from postroom.errors import PostroomError
-from postroom.operate.events import actions
-from postroom.operate.events.search import OUTCOMES, STATES, Hit, Query, Result, search
-from postroom.operate.formatting import (
+from postroom.base.formatting import (
     UNKNOWN,
     clipped,
     counted,
@@ -23,10 +19,14 @@ from postroom.operate.formatting import (
     payload_fields,
     with_name,
 )
+from postroom.base.policy.error_groups import raised
+from postroom.base.text.printable import json_line, safe, show
+from postroom.base.wire.message import Message
+from postroom.brokers.base import Broker
+from postroom.errors import PostroomError
+from postroom.operate.events import actions
+from postroom.operate.events.search import OUTCOMES, STATES, Hit, Query, Result, search
 from postroom.operate.queue_names import check
-from postroom.policy.error_groups import raised
-from postroom.printable import json_line, safe, show
-from postroom.wire.message import Message
 
 from .app_and_broker import broker_for
 from .errors import UsageError

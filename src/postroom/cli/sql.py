@@ -6,12 +6,12 @@ after each upgrade of Postroom. It includes the broker's schema if the broker is
 
 from typing import Any
 
+from postroom.base.settings import DJANGO
+from postroom.base.url import namespace_of
 from postroom.operate.deploy.sql import statements
 from postroom.operate.import_application import load
 from postroom.outbox.dialect import SQLALCHEMY_VENDORS
 from postroom.runtime.runtime import settings
-from postroom.settings import DJANGO
-from postroom.url import namespace_of
 
 from .app_and_broker import settings_for
 from .errors import UsageError

@@ -6,8 +6,8 @@ Each becomes a dead letter with its worker's traceback. To run it again, use pos
 import sys
 from typing import Any
 
+from postroom.base.text.printable import safe, show
 from postroom.brokers.questions import Cancelling
-from postroom.printable import safe, show
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record

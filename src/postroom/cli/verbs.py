@@ -2,8 +2,8 @@
 
 import re
 
+from postroom.base.settings import DJANGO
 from postroom.runtime.runtime import current
-from postroom.settings import DJANGO
 
 VERBS = {
     "process_queue": "run the workers of queues until SIGTERM",

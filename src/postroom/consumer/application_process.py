@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from postroom.child_processes import python, restore_python_path
+from postroom.base.system.child_processes import python, restore_python_path
 from postroom.executor.protocol import Start
 
 

@@ -10,12 +10,12 @@ import logging
 import random
 from typing import Final
 
+from postroom.base.policy.retry import restart_delay
+from postroom.base.wire.headers import CRASHES, number
+from postroom.base.wire.message import Headers
 from postroom.brokers.session import Delivery
 from postroom.errors import DeclarationError
 from postroom.executor.protocol import CallHooks, Declared, HooksDone, Item, RecordBurial
-from postroom.policy.retry import restart_delay
-from postroom.wire.headers import CRASHES, number
-from postroom.wire.message import Headers
 
 from .executor_process import ExecutorProcess
 from .executors import Executors

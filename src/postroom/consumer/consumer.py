@@ -14,17 +14,17 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from postroom.background_tasks import BackgroundTasks
+from postroom.base.policy.retry import restart_delay
+from postroom.base.settings import DEFAULT_GRACE
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.system.endpoint import serve
+from postroom.base.text.log_lines import LogStyle
+from postroom.base.url import masked, without_login
 from postroom.brokers.base import Broker
-from postroom.endpoint import serve
 from postroom.errors import DeclarationError, SettingsError
 from postroom.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
-from postroom.log_lines import LogStyle
-from postroom.policy.retry import restart_delay
 from postroom.runtime.extension import ConsumerMoment
 from postroom.runtime.runtime import connect
-from postroom.settings import DEFAULT_GRACE
-from postroom.url import masked, without_login
 
 from . import cut_offs
 from .announcer import Announcer

@@ -11,11 +11,11 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.cut_offs import CutOff
+from postroom.base.wire.headers import name_of
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PublishError
-from postroom.policy.cut_offs import CutOff
-from postroom.wire.headers import name_of
-from postroom.wire.message import Message, new_id
 
 from .executors import Executors
 from .metrics_records import METRICS

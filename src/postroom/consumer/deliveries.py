@@ -6,16 +6,16 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.failures import Failures
+from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.verdict import Moment, Reschedule, why_newer
+from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError
 from postroom.executor.protocol import QueueDeclaration
-from postroom.policy.blame import WITH_CONSUMER
-from postroom.policy.failures import Failures
-from postroom.policy.report import InHand, WorkerReport
-from postroom.policy.verdict import Moment, Reschedule, why_newer
-from postroom.wire import headers as h
 
 from .executors import Executors
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState

@@ -9,6 +9,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.policy import prefetch
+from postroom.base.policy.blame import OVERDUE, how_it_ended
+from postroom.base.policy.main_thread import wants_main_thread
+from postroom.base.policy.retry import restart_delay
+from postroom.base.policy.verdict import FailureKind
 from postroom.executor.protocol import (
     Declared,
     Done,
@@ -24,11 +29,6 @@ from postroom.executor.protocol import (
     Unable,
     Work,
 )
-from postroom.policy import prefetch
-from postroom.policy.blame import OVERDUE, how_it_ended
-from postroom.policy.main_thread import wants_main_thread
-from postroom.policy.retry import restart_delay
-from postroom.policy.verdict import FailureKind
 from postroom.runtime.database import ConnectionPool
 
 from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop

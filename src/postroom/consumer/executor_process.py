@@ -14,7 +14,9 @@ from typing import Any, Final
 
 from msgspec import Struct, ValidationError
 
-from postroom.child_processes import python
+from postroom.base.system.child_processes import python
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
 from postroom.executor.protocol import (
     CANCELLED,
     FINISHED,
@@ -44,8 +46,6 @@ from postroom.executor.protocol import (
     frame,
     new_scoreboard_file,
 )
-from postroom.wire import headers as h
-from postroom.wire.event import Progress
 
 from .in_flight import InFlightEvent, InFlightState
 

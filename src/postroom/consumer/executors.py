@@ -11,11 +11,11 @@ import signal
 from collections.abc import Callable
 from typing import Final
 
+from postroom.base.policy.blame import how_it_ended
+from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.brokers.questions import Cancelling
-from postroom.child_processes import PR_SET_CHILD_SUBREAPER, prctl
 from postroom.errors import DeclarationError
 from postroom.executor.protocol import Declared, Recall, Start, StartFailed
-from postroom.policy.blame import how_it_ended
 
 from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent

@@ -20,11 +20,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.unique import UniqueKey
+from postroom.base.policy.verdict import Ack, Verdict
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
 from postroom.brokers.session import Delivery
-from postroom.policy.unique import UniqueKey
-from postroom.policy.verdict import Ack, Verdict
-from postroom.wire import headers as h
-from postroom.wire.event import Progress
 
 MAX_REMEMBERED: Final = 10_000
 

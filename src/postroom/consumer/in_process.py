@@ -13,8 +13,9 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar
 
-from postroom.child_processes import handle_signal
-from postroom.endpoint import serve
+from postroom.base.system.child_processes import handle_signal
+from postroom.base.system.endpoint import serve
+from postroom.base.system.threads import in_background
 from postroom.executor.callers_loop import CallersLoop
 from postroom.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
 from postroom.executor.protocol import Start
@@ -22,7 +23,6 @@ from postroom.relay.until_empty import drain_outboxes
 from postroom.runtime.extension import ConsumerMoment
 from postroom.runtime.runtime import connect
 from postroom.runtime.worker_loop import current_loop
-from postroom.threads import in_background
 
 from .choice import Choice, chosen
 from .health import Health

@@ -11,6 +11,9 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from postroom.base.policy.verdict import Moment
+from postroom.base.wire.headers import marked
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.executor import burial
@@ -30,10 +33,7 @@ from postroom.executor.protocol import (
 from postroom.executor.report import Report
 from postroom.executor.runner import QueueRunner
 from postroom.executor.slot import Slot
-from postroom.policy.verdict import Moment
 from postroom.queues import registry
-from postroom.wire.headers import marked
-from postroom.wire.message import Headers, Message
 
 from .deliveries import Deliveries
 from .in_flight import InFlightEvent, InFlightState

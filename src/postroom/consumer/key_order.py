@@ -3,8 +3,8 @@
 from collections import Counter, deque
 from collections.abc import Callable
 
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
 
 from .in_flight import InFlightEvent, InFlightState
 from .timers import Timers

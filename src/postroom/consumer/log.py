@@ -9,16 +9,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.policy.failures import places
+from postroom.base.policy.verdict import Ack, Bury, Verdict
+from postroom.base.settings import HISTORY_OFF
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.executor.protocol import Declared, Logged, QueueDeclaration
 from postroom.history.recorder import Kept, Recorder
 from postroom.history.store import HistoryStore
-from postroom.policy.failures import places
-from postroom.policy.verdict import Ack, Bury, Verdict
-from postroom.printable import safe
-from postroom.settings import HISTORY_OFF
-from postroom.wire import headers as h
 
 from .metrics import Metrics
 

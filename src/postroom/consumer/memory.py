@@ -7,8 +7,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from postroom.policy.memory import INTERVAL, MemoryTrend
-from postroom.policy.report import ExecutorReport
+from postroom.base.policy.memory import INTERVAL, MemoryTrend
+from postroom.base.policy.report import ExecutorReport
 
 from .executor_process import ExecutorProcess
 from .executors import Executors

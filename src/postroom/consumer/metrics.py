@@ -15,12 +15,12 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, PublishError
 from postroom.history.store import admit_unrecorded
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 
 from .metrics_records import BOUNDS, METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
 

@@ -7,7 +7,7 @@ time has replaced. When it has room again, the schedule's ``missed`` decides wha
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
-from postroom.wire import headers as h
+from postroom.base.wire import headers as h
 
 from .in_flight import InFlightEvent
 from .queue_state import QueueState

@@ -5,10 +5,10 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
+from postroom.base.policy.report import stranger
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
-from postroom.policy.report import stranger
 
 log = logging.getLogger("postroom")
 

@@ -5,9 +5,9 @@ import logging
 import time
 from collections.abc import Callable
 
+from postroom.base.policy.main_thread import wants_main_thread
 from postroom.errors import DeclarationError, PostroomError
 from postroom.executor.protocol import Declared, QueueDeclaration
-from postroom.policy.main_thread import wants_main_thread
 from postroom.queues.assign import DEFAULT_TIMEOUT
 
 from .blocked_loop import BLOCKS_LOOP

@@ -20,8 +20,8 @@ from functools import partial
 from itertools import chain
 from typing import Final, Protocol
 
+from postroom.base.policy.blame import BY_CONSUMER, blame
 from postroom.history.attempt import CUT_OFF
-from postroom.policy.blame import BY_CONSUMER, blame
 
 from .deliveries import Deliveries
 from .executor_process import ExecutorProcess

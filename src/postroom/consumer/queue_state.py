@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Final
 
+from postroom.base.policy import prefetch
+from postroom.base.policy.failures import Failures
+from postroom.base.policy.unique import unique_key
+from postroom.base.policy.urgent import IN_A_ROW
+from postroom.base.wire import headers as h
 from postroom.executor.protocol import QueueDeclaration
-from postroom.policy import prefetch
-from postroom.policy.failures import Failures
-from postroom.policy.unique import unique_key
-from postroom.policy.urgent import IN_A_ROW
 from postroom.queues.assign import DEFAULT_TIMEOUT
-from postroom.wire import headers as h
 
 from .executor_process import ExecutorProcess
 from .in_flight import InFlightEvent

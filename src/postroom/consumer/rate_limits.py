@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from postroom.policy.report import Limited
+from postroom.base.policy.report import Limited
+from postroom.base.wire import headers as h
 from postroom.queues.queue import Throttle
-from postroom.wire import headers as h
 
 from .in_flight import InFlightEvent
 

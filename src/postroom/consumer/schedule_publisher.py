@@ -22,12 +22,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PublishError
 from postroom.executor.protocol import QueueDeclaration
 from postroom.queues.schedule_doubts import doubt
 from postroom.queues.schedule_times import Schedule, Tick
-from postroom.wire.message import Message
 
 from .shared_log import SharedLog
 

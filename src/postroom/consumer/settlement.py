@@ -13,17 +13,17 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, Final, Protocol, TypeVar
 
-from postroom.background_tasks import BackgroundTasks
+from postroom.base.policy import verdict as policy
+from postroom.base.policy.blame import REWOUND
+from postroom.base.policy.failures import Fate
+from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.session import Delivery, Session
 from postroom.errors import PostroomError
 from postroom.executor.protocol import Done, Failed
-from postroom.policy import verdict as policy
-from postroom.policy.blame import REWOUND
-from postroom.policy.failures import Fate
-from postroom.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
-from postroom.wire import headers as h
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply, of_error
 
 from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
 from .key_order import KeyOrder

@@ -12,10 +12,10 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry, StreamReader
 from postroom.errors import BrokerError
-from postroom.wire.message import Message, new_id
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ from typing import Final
 
 from msgspec import structs
 
-from postroom import disks
+from postroom.base.policy.checks import long_after
+from postroom.base.policy.report import MAX_RUNNING, ExecutorReport, KeyShare, Running, WorkerReport, busiest
+from postroom.base.system import disks
+from postroom.base.wire.headers import name_of
 from postroom.executor.protocol import GetStacks
-from postroom.policy.checks import long_after
-from postroom.policy.report import MAX_RUNNING, ExecutorReport, KeyShare, Running, WorkerReport, busiest
-from postroom.wire.headers import name_of
 
 from .executor_process import Busy
 from .executors import Executors

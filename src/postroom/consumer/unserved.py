@@ -6,9 +6,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker, Figures
 from postroom.errors import BrokerError
-from postroom.settings import CELERY_PREFIX
 
 log = logging.getLogger("postroom")
 

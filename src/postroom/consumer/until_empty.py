@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker, Figures
 from postroom.errors import BrokerError
-from postroom.threads import in_background
 
 from .choice import in_short
 from .deliveries import Deliveries

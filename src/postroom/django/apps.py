@@ -13,10 +13,10 @@ from django.apps import AppConfig, apps
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
+from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
 from postroom.queues.discovery import job_modules, load_celery, load_submodule
 from postroom.runtime.runtime import current
-from postroom.wire.message import Message
 
 from . import database_broker, manage
 from .connection_pools import connection_pools

@@ -16,11 +16,13 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
+from postroom.base.policy.checks import unrelayed
+from postroom.base.system.threads import in_background
+from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.events.outbox import read
 from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
 from postroom.operate.import_application import what_and_where
-from postroom.policy.checks import unrelayed
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
 from postroom.queues.discovery import job_modules, load_celery, load_submodule
@@ -28,8 +30,6 @@ from postroom.queues.schedule_doubts import doubt
 from postroom.relay.sources import Source
 from postroom.runtime import runtime
 from postroom.runtime.runtime import connect, settings
-from postroom.threads import in_background
-from postroom.wire.decodable import trouble
 
 from . import manage
 from .inbox import Inbox

@@ -26,10 +26,10 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
+from postroom.base.wire.event import Event
 from postroom.queues.middleware import ConsumeMiddleware
 from postroom.runtime import drivers, statements
 from postroom.runtime.extension import Handler
-from postroom.wire.event import Event
 
 from . import idle_connections
 from .wrapper_state import WrapperState

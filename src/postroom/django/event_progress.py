@@ -13,10 +13,10 @@ from django.urls import get_script_prefix
 from django.utils.safestring import SafeString
 from msgspec import structs
 
+from postroom.base.formatting import UNKNOWN, progress
+from postroom.base.wire.message import created
 from postroom.errors import PostroomError
 from postroom.extensions.event_status import EventStatus, event_status
-from postroom.operate.formatting import UNKNOWN, progress
-from postroom.wire.message import created
 
 PATH: Final = "/postroom-event"
 TEMPLATE: Final = "postroom/event_progress.html"

@@ -11,6 +11,7 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
+from postroom.base.wire.message import Message
 from postroom.brokers.mounts import trouble
 from postroom.brokers.transactions import ConnectionTarget
 from postroom.errors import OutboxError, PostroomError
@@ -25,7 +26,6 @@ from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source, set_for_now
 from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current, publish_timeout
-from postroom.wire.message import Message
 
 from . import database_broker
 from .read_only import is_read_only

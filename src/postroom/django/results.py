@@ -5,7 +5,7 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
-from postroom import threads
+from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
 from postroom.outbox.dialect import RESULTS, Dialect

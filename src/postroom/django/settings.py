@@ -6,11 +6,11 @@ from pathlib import Path
 
 from django.conf import settings
 
+from postroom.base.pasted import trimmed
+from postroom.base.settings import SETTINGS
 from postroom.errors import SettingsError, did_you_mean
-from postroom.pasted import trimmed
 from postroom.runtime.database import ApplicationDatabase
 from postroom.runtime.runtime import current
-from postroom.settings import SETTINGS
 
 # Not these two: the application is the project, and the outbox is in DATABASES.
 KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))

@@ -7,12 +7,12 @@ from collections import deque
 from concurrent.futures import Future
 from functools import partial
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import event_of
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
 from postroom.runtime.statements import Scope
 from postroom.runtime.worker_loop import current_loop
-from postroom.wire import headers as h
-from postroom.wire.event import event_of
 
 from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import RUNNING, Item, Scoreboard

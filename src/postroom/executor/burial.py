@@ -4,11 +4,11 @@ from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import partial
 
+from postroom.base.wire.message import Headers, Message
 from postroom.queues import registry
 from postroom.runtime.extension import Extension
 from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current
-from postroom.wire.message import Headers, Message
 
 from .lifespans import Lifespans
 

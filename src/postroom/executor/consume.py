@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from postroom.base.wire.event import Event, event_of, listening_to_done
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extensions import entered
-from postroom.wire.event import Event, event_of, listening_to_done
 
 from .protocol import FINISHED, RUNNING, SENT, Item
 from .report import Report

@@ -15,8 +15,9 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
+from postroom.base.system.threads import patched_by_gevent
 from postroom.brokers.connect import may_join_transactions
-from postroom.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import discovery, exception_text, project, registry, unused_broker
 from postroom.queues.assign import Assignment
@@ -25,7 +26,6 @@ from postroom.runtime.extension import ConsumerMoment, Extension
 from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current, override, settings
 from postroom.runtime.worker_loop import WorkerLoop, current_loop
-from postroom.threads import patched_by_gevent
 
 from . import burial, fork, worker_log
 from .lifespans import Lifespans

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from postroom.policy.verdict import FailureKind
+from postroom.base.policy.verdict import FailureKind
 from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry

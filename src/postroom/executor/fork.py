@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from postroom.child_processes import PR_SET_NAME, prctl
+from postroom.base.system.child_processes import PR_SET_NAME, prctl
 
 TEMPLATE_NAME: Final = b"postroom-templ"
 """The name under which ``top`` shows the template."""

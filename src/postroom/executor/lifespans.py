@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from postroom.printable import safe_record
+from postroom.base.text.printable import safe_record
 from postroom.queues import exception_text
 from postroom.runtime.runtime import current
 from postroom.runtime.worker_loop import OnLoop

@@ -12,8 +12,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TypeVar
 
-from postroom.printable import safe_record
-from postroom.threads import into
+from postroom.base.system.threads import into
+from postroom.base.text.printable import safe_record
 
 T = TypeVar("T")
 

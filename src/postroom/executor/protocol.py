@@ -15,18 +15,18 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.policy.verdict import FailedAttempt
+from postroom.base.settings import HistoryOptions
+from postroom.base.text.log_lines import LogStyle
+from postroom.base.url import masked
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message
 from postroom.history.attempt import LogLine
-from postroom.log_lines import LogStyle
-from postroom.policy.verdict import FailedAttempt
 from postroom.queues.assign import Options, WorkerKind
 from postroom.queues.queue import Throttle
 from postroom.queues.schedule_times import Schedule
 from postroom.runtime.database import ConnectionPool
 from postroom.runtime.extension import ConsumerMoment, Prefork
-from postroom.settings import HistoryOptions
-from postroom.url import masked
-from postroom.wire.event import Progress
-from postroom.wire.message import Message
 
 SOFT_LIMIT = signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because

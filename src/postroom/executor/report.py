@@ -10,8 +10,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
+from postroom.base.policy import prefetch
 from postroom.history.attempt import LogLine
-from postroom.policy import prefetch
 
 from . import kept_log
 from .failure import Recalled

@@ -11,9 +11,14 @@ from functools import partial
 from threading import Event
 from typing import Any, NoReturn
 
+from postroom.base.policy.verdict import FailureKind, why_newer
+from postroom.base.text.printable import safe_record
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.event import event_of
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import encoded
 from postroom.errors import Unsupported
-from postroom.policy.verdict import FailureKind, why_newer
-from postroom.printable import safe_record
 from postroom.queues.assign import Assignment, WorkerKind
 from postroom.queues.class_attributes import name_instance
 from postroom.queues.queue import Queue
@@ -22,11 +27,6 @@ from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current
 from postroom.runtime.worker_loop import current_loop
-from postroom.wire import headers as h
-from postroom.wire.codec import BadBody, parse
-from postroom.wire.event import event_of
-from postroom.wire.message import Headers
-from postroom.wire.reply import encoded
 
 from .failure import Expired, Undecodable, failure
 from .protocol import Failed, Item

@@ -12,7 +12,7 @@ from functools import lru_cache, wraps
 from pathlib import Path
 from typing import Any, Final
 
-from postroom.log_lines import Lines, LogStyle
+from postroom.base.text.log_lines import Lines, LogStyle
 from postroom.queues import project
 from postroom.runtime.attempt import current_events
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
+from postroom.base.wire import event
 from postroom.runtime.worker_loop import current_loop
-from postroom.wire import event
 
 from .own_thread import OwnThread, exit_on_error
 from .protocol import (

@@ -6,8 +6,8 @@ earlier entry is the outer one: so a result is stored before ``once`` commits, a
 
 from typing import Final
 
+from postroom.base.wire import headers as h
 from postroom.runtime.extensions import Builtin
-from postroom.wire import headers as h
 
 CATALOG: Final = (
     Builtin("django_guard", f"{__name__}.django_guard:DjangoGuard", module="django.apps"),

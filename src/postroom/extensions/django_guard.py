@@ -6,10 +6,10 @@ This module is not part of that app, because it has to work exactly when the app
 
 import sys
 
+from postroom.base.settings import Settings
 from postroom.brokers.base import Broker
 from postroom.errors import SettingsError
 from postroom.runtime.extension import Extension
-from postroom.settings import Settings
 
 
 class DjangoGuard(Extension):

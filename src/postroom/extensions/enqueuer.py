@@ -5,8 +5,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, TypedDict, Unpack
 
+from postroom.base.text.guesses import METHODS, argument_hint, no_method, option_hint
+from postroom.base.wire.message import Header
 from postroom.errors import PostroomError, WrongPayload
-from postroom.guesses import METHODS, argument_hint, no_method, option_hint
 from postroom.publish.at_call import coroutine_function, in_callers_transaction
 from postroom.publish.publish import (
     aqueue_json_publish,
@@ -16,7 +17,6 @@ from postroom.publish.publish import (
     refuse_async,
 )
 from postroom.queues.queue import Queue
-from postroom.wire.message import Header
 
 P = ParamSpec("P")
 

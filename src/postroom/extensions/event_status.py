@@ -3,16 +3,16 @@
 from contextlib import suppress
 from typing import Any, Literal
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import id_for_job, may_be_id
+from postroom.base.wire.response import ResponseStruct
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import Queue, QueueLike
 from postroom.runtime.runtime import broker, current
-from postroom.wire import headers as h
-from postroom.wire.codec import BadBody, parse
-from postroom.wire.event import Progress
-from postroom.wire.message import id_for_job, may_be_id
-from postroom.wire.response import ResponseStruct
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow

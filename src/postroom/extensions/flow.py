@@ -7,7 +7,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 
 from msgspec import structs
 
-from postroom.annotations import signature, type_hint
+from postroom.base.system.annotations import signature, type_hint
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 from postroom.queues import registry
 from postroom.queues.assign import AssignQueue, Options, assign_queue

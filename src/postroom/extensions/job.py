@@ -7,8 +7,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, overload
 
-from postroom.annotations import signature as signature_of
-from postroom.annotations import type_hint
+from postroom.base.system.annotations import signature as signature_of
+from postroom.base.system.annotations import type_hint
+from postroom.base.wire.decodable import trouble
 from postroom.errors import DeclarationError
 from postroom.queues.assign import assign_queue
 from postroom.queues.declaring import here, name_after, refuse
@@ -16,7 +17,6 @@ from postroom.queues.queue import Queue, QueueOptions
 from postroom.queues.retry_rule import RetryRule
 from postroom.queues.schedule_times import Missed, Schedule
 from postroom.queues.signals import Bury
-from postroom.wire.decodable import trouble
 
 from .enqueuer import Enqueuer, PublishOptions, check_names
 from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker

@@ -9,6 +9,8 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, id_for_job
 from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
@@ -18,8 +20,6 @@ from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import current
-from postroom.wire import headers as h
-from postroom.wire.message import Message, id_for_job
 
 log = logging.getLogger("postroom")
 

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from postroom.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
+from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.queues import registry
 from postroom.runtime.extension import Extension
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 log = logging.getLogger("postroom")
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from postroom.wire.codec import BadBody, parse
+from postroom.base.wire.codec import BadBody, parse
 
 CUT_OFF: Final = "it was cut off by a shutdown"
 """Begins the error of an attempt that had not finished when its consumer's grace period ended."""

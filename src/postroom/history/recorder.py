@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
-from postroom.wire import headers as h
-from postroom.wire.message import new_id
 
 from .attempt import Attempt, LogLine, storable, values_of
 from .store import PENDING_SECONDS, HistoryStore

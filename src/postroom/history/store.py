@@ -13,13 +13,13 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.settings import HISTORY_OFF, HistoryOptions
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
 from postroom.brokers.stream import RECENT_SUFFIX
 from postroom.errors import BrokerError
 from postroom.runtime.runtime import connect, settings
-from postroom.settings import HISTORY_OFF, HistoryOptions
-from postroom.wire.message import Message, new_id
 
 from . import packing
 from .attempt import Attempt, Gap, storable

@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.system.threads import in_background
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import RECENT_SUFFIX
 from postroom.errors import PostroomError
-from postroom.threads import in_background
-from postroom.wire.message import Message, new_id
 
 STREAM: Final = "live-servers" + RECENT_SUFFIX
 INTERVAL: Final = 15.0

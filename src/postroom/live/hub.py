@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from postroom.base.policy.retry import backoff
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry, StreamChanged, StreamReader
 from postroom.errors import BrokerError
-from postroom.policy.retry import backoff
 
 from . import from_browsers, presence
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, encode, message

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
+from postroom.base.system.threads import start
+from postroom.base.wire.event import Event
+from postroom.base.wire.message import Headers
 from postroom.errors import BrokerError
 from postroom.publish.publish import send
 from postroom.queues.dead_letter import on_buried
 from postroom.queues.middleware import around_consume
 from postroom.queues.signals import Drop
-from postroom.threads import start
-from postroom.wire.event import Event
-from postroom.wire.message import Headers
 
 from .from_browsers import PUBLISHER
 from .send import EVENTS, message_of

@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from postroom.base.system.threads import apart, start
 from postroom.errors import PostroomError, SettingsError
 from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.runtime import Runtime, broker, current, settings
-from postroom.threads import apart, start
 
 from .send import EVENTS
 from .token import issue

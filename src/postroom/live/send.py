@@ -6,11 +6,11 @@ from functools import cache
 from itertools import accumulate
 from typing import Any, Final
 
+from postroom.base.wire.codec import Codec
+from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 from postroom.errors import PostroomError, WrongPayload
 from postroom.publish.at_call import joins_at_call
 from postroom.publish.publish import asend, refuse_async, refuse_on_a_loop, send
-from postroom.wire.codec import Codec
-from postroom.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"

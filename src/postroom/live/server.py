@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from postroom.background_tasks import BackgroundTasks
+from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.brokers.base import Broker
 
 from . import from_browsers, heartbeat

@@ -15,9 +15,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.pasted import trimmed
+from postroom.base.wire.message import check_id
 from postroom.errors import PostroomError
-from postroom.pasted import trimmed
-from postroom.wire.message import check_id
 
 from .send import check_audiences
 

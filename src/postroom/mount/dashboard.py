@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote
 
-from postroom.threads import in_background
+from postroom.base.system.threads import in_background
 
 from .route import MAX_BODY, Request, Response, plain
 from .users import flag, logged_in, name_of

@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 import msgspec
 
+from postroom.base.settings import PARSERS
+from postroom.base.system.threads import in_background, new_lock, patched_by_gevent
 from postroom.errors import SettingsError
 from postroom.runtime import runtime
-from postroom.settings import PARSERS
-from postroom.threads import in_background, new_lock, patched_by_gevent
 
 from .route import Request, Response, plain
 from .users import id_of, logged_in

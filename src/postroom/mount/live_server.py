@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from postroom import threads
+from postroom.base.system import threads
 from postroom.live import from_browsers, heartbeat
 from postroom.live.connections import Kind
 from postroom.live.from_browsers import Refused

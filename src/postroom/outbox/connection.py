@@ -8,11 +8,11 @@ from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from postroom.base.wire.message import Message
 from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.errors import OutboxError, PostroomError
 from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current
-from postroom.wire.message import Message
 
 from .after_commit import is_in_transaction, wake_after_commit
 from .dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of

@@ -15,11 +15,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.system.threads import sleep
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
 from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
-from postroom.threads import sleep
 
 from . import tables
 from .dialect import NOW, OUTBOX, RELAY, Dialect

@@ -7,10 +7,10 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import ConnectionTarget, Execute, Transactions
 from postroom.errors import OutboxError
 from postroom.runtime.runtime import current
-from postroom.wire.message import Headers, Message
 
 from .dialect import OUTBOX, Dialect
 

@@ -9,8 +9,8 @@ from django.contrib.auth import get_user_model
 from django.db import DatabaseError
 from django.utils.module_loading import module_has_submodule
 
+from postroom.base.text.matching import Value
 from postroom.errors import PostroomError
-from postroom.matching import Value
 
 from .users import find_users, id_of
 

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from postroom.base.wire import headers
+from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.queues import registry
 from postroom.queues.queue import QueueLike
 from postroom.runtime.extension import CancelRequest, Extension
 from postroom.runtime.runtime import broker, current
-from postroom.wire import headers
-from postroom.wire.message import id_for_job, may_be_id
 
 from .at_call import joins_at_call
 from .publish import asend, headers_of, in_thread, message_of, refuse_async

@@ -7,6 +7,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.system.threads import serving, start
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Headers, Message, check_headers, check_id, id_for_job, new_id, new_ids
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.brokers.stream import is_stream
 from postroom.errors import PostroomError, PublishUnknown, WrongPayload
@@ -16,9 +19,6 @@ from postroom.runtime.attempt import running
 from postroom.runtime.extension import Extension
 from postroom.runtime.extensions import entered
 from postroom.runtime.runtime import current
-from postroom.threads import serving, start
-from postroom.wire import headers as h
-from postroom.wire.message import Header, Headers, Message, check_headers, check_id, id_for_job, new_id, new_ids
 
 from .at_call import joins_at_call
 

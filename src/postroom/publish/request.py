@@ -4,14 +4,14 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from postroom.base.system.threads import ServiceThread, gate, serving
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Message
+from postroom.base.wire.reply import Reply, returned
 from postroom.errors import NoReply, PostroomError
 from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.runtime import current
-from postroom.threads import ServiceThread, gate, serving
-from postroom.wire import headers as h
-from postroom.wire.message import Header, Message
-from postroom.wire.reply import Reply, returned
 
 from .publish import headers_of, message_of, refuse_on_a_loop, surrounded
 

@@ -9,12 +9,12 @@ from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
 
 from msgspec import Struct, structs
 
-from postroom.annotations import signature, type_hint, without_metadata
+from postroom.base.system.annotations import signature, type_hint, without_metadata
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
+from postroom.base.wire.message import Headers
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
-from postroom.wire import headers as h
-from postroom.wire.codec import Codec, mentions_pydantic, name_of
-from postroom.wire.message import Headers
 
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse

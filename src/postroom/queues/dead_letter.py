@@ -6,12 +6,12 @@ from typing import Any, TypeVar
 
 from msgspec import Struct, structs
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.message import Headers, Message
 from postroom.errors import DeclarationError
 from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import current
-from postroom.wire import headers as h
-from postroom.wire.codec import BadBody, parse
-from postroom.wire.message import Headers, Message
 
 from .generators import is_a, name_of
 

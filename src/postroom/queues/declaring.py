@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
 
-from postroom.annotations import signature
+from postroom.base.system.annotations import signature
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 
@@ -92,7 +92,7 @@ def declares(what: str) -> Callable[[F], F]:
 
 def _hint(what: str, option: str, value: object) -> str | None:
     """Returns the end of the error for an option that ``what`` lacks, or None if nothing is known about it."""
-    from postroom.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
+    from postroom.base.text.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
 
     ours, own = our_option(option) or option, _options[what]
     if ours == "name" and "queue" in own:

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
 
-from postroom.annotations import signature
+from postroom.base.settings import CELERY_PREFIX, DJANGO
+from postroom.base.system.annotations import signature
 from postroom.errors import DeclarationError, did_you_mean
 from postroom.runtime.runtime import current
-from postroom.settings import CELERY_PREFIX, DJANGO
 
 NAME_THE_FACTORY: Final = "If the application has a factory, name it, as in --app shop:create_app"
 """The advice in errors about something that an app factory may not have set up yet."""

@@ -6,7 +6,7 @@ import traceback as tracebacks
 from collections.abc import Callable
 from typing import Final
 
-from postroom.wire.headers import without_middle
+from postroom.base.wire.headers import without_middle
 
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from postroom.annotations import signature
+from postroom.base.system.annotations import signature
 from postroom.errors import DeclarationError
 from postroom.runtime.runtime import current
 

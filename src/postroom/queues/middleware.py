@@ -15,12 +15,12 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.wire.event import Event
+from postroom.base.wire.message import Message
 from postroom.errors import DeclarationError
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
-from postroom.wire.event import Event
-from postroom.wire.message import Message
 
 from .generators import is_a, managers_of, name_of
 

@@ -19,11 +19,11 @@ from typing import (
 
 from msgspec import Struct
 
-from postroom.annotations import field_names
+from postroom.base.system.annotations import field_names
+from postroom.base.wire.codec import Codec
+from postroom.base.wire.message import MAX_BODY_BYTES
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 from postroom.runtime.runtime import current
-from postroom.wire.codec import Codec
-from postroom.wire.message import MAX_BODY_BYTES
 
 from .declaring import SourceLine, declares, expect, here, refuse
 from .schedule_times import UNIT_SECONDS

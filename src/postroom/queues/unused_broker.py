@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from postroom.settings import DJANGO, Settings
+from postroom.base.settings import DJANGO, Settings
 
 
 def warning(current: Settings) -> str:

@@ -9,11 +9,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
 from postroom.brokers import process_hooks
 from postroom.errors import OutboxError, PostroomError
 from postroom.outbox.database import Database, MissingTables
 from postroom.runtime.runtime import current
-from postroom.threads import Gate, ServiceThread, gate, new_lock, start
 
 from .drain import Attempts, OutboxQueue, drain
 

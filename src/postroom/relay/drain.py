@@ -6,11 +6,11 @@ from itertools import groupby
 from math import ceil
 from time import monotonic, time
 
+from postroom.base.policy.retry import outbox_delay
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import BrokerError, OutboxError, PostroomError, PublishError, Unsupported
 from postroom.outbox.database import MAX_WINDOW_BYTES, Database
 from postroom.outbox.rows import Row
-from postroom.policy.retry import outbox_delay
 from postroom.publish.publish import deliver
 from postroom.runtime.runtime import broker, publish_timeout
 

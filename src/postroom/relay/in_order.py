@@ -3,10 +3,10 @@
 import time
 from collections.abc import Callable, Sequence
 
+from postroom.base.wire.message import Message
 from postroom.errors import BrokerError, NotPublished
 from postroom.publish.publish import publish_now
 from postroom.runtime.runtime import broker, publish_timeout
-from postroom.wire.message import Message
 
 from . import background_relay
 

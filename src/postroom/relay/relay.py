@@ -10,9 +10,9 @@ from concurrent.futures import wait
 from contextlib import closing
 from functools import partial
 
+from postroom.base.system.threads import in_background
 from postroom.errors import OutboxError
 from postroom.outbox.database import HEARTBEAT_INTERVAL
-from postroom.threads import in_background
 
 from .background_relay import BackgroundRelay
 from .drain import Attempts

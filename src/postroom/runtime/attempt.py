@@ -6,8 +6,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from postroom.wire.event import Event
-from postroom.wire.message import Message
+from postroom.base.wire.event import Event
+from postroom.base.wire.message import Message
 
 
 class Attempt(Struct, eq=False):

@@ -14,9 +14,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
-from postroom.errors import SettingsError, did_you_mean
-from postroom.pasted import as_text, bare_url, broker_url, trimmed, unquoted
-from postroom.settings import (
+from postroom.base.pasted import as_text, bare_url, broker_url, trimmed, unquoted
+from postroom.base.settings import (
     DEFAULT_BROKER,
     DJANGO,
     PARSERS,
@@ -25,7 +24,8 @@ from postroom.settings import (
     Settings,
     names_database,
 )
-from postroom.url import checked_namespace, in_namespace
+from postroom.base.url import checked_namespace, in_namespace
+from postroom.errors import SettingsError, did_you_mean
 
 from . import parent
 from .database import NAME_THE_URL, ApplicationDatabase

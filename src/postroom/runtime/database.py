@@ -10,8 +10,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.brokers.base import ResultsTable
-from postroom.wire.message import Message
 
 T = TypeVar("T")
 

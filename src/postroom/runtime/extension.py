@@ -22,15 +22,15 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 
+from postroom.base.settings import Settings
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
-from postroom.settings import Settings
-from postroom.wire.message import Message
 
 from .attempt import Attempt
 
 if TYPE_CHECKING:
+    from postroom.base.policy.verdict import FailedAttempt
     from postroom.brokers.finding import Finding  # a process that only publishes does not need these
-    from postroom.policy.verdict import FailedAttempt
 
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from postroom.url import masked_url
+from postroom.base.url import masked_url
 
 VARIABLE: Final = "POSTROOM_PARENT"
 

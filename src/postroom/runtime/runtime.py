@@ -9,14 +9,14 @@ from contextlib import suppress
 from threading import TIMEOUT_MAX
 from typing import Final
 
+from postroom.base.settings import SETTINGS, TEST_BROKER, Settings
+from postroom.base.system.threads import apart
+from postroom.base.url import PydanticURL, SQLAlchemyURL
+from postroom.base.wire.message import Message
 from postroom.brokers import connect as brokers
 from postroom.brokers.base import Broker
 from postroom.brokers.transactions import Transactions
 from postroom.errors import NotPublished, SettingsError
-from postroom.settings import SETTINGS, TEST_BROKER, Settings
-from postroom.threads import apart
-from postroom.url import PydanticURL, SQLAlchemyURL
-from postroom.wire.message import Message
 
 from .configuration import Configuration
 from .database import ApplicationDatabase, TestRelay

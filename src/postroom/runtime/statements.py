@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
-from postroom import threads
+from postroom.base.system import threads
 
 from .drivers import DriverConnection
 

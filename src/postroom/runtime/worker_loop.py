@@ -7,8 +7,8 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from postroom.base.system.threads import gate
 from postroom.errors import PostroomError
-from postroom.threads import gate
 
 if TYPE_CHECKING:
     import asyncio

@@ -11,12 +11,14 @@ from typing import Any, TypeVar
 from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
+from postroom.base.pasted import OWN_FILE
+from postroom.base.settings import Settings
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.errors import DeclarationError, PostroomError, SettingsError
 from postroom.live.send import EVENTS
 from postroom.outbox.database import Database
 from postroom.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
-from postroom.pasted import OWN_FILE
 from postroom.publish.publish import deliver, surrounded
 from postroom.relay.in_order import cancel_in_order, publish_in_order
 from postroom.relay.sources import Source
@@ -24,8 +26,6 @@ from postroom.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbo
 from postroom.runtime.extension import Extension, Handler
 from postroom.runtime.runtime import current
 from postroom.runtime.statements import call_on_thread
-from postroom.settings import Settings
-from postroom.wire.message import Message
 
 from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions
 from .binding import Binding

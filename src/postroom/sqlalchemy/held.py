@@ -26,13 +26,13 @@ from msgspec import Struct
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
+from postroom.base.system.threads import start
 from postroom.brokers import process_hooks
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
 from postroom.outbox.connection import join
 from postroom.outbox.rows import Transaction
 from postroom.runtime.database import Uncommitted
 from postroom.runtime.runtime import current
-from postroom.threads import start
 
 from . import sessions, unbound_app
 from .binding import Binding

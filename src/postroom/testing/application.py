@@ -3,9 +3,9 @@
 import sys
 from contextvars import Context, copy_context
 
+from postroom.base.settings import DJANGO
 from postroom.queues import discovery
 from postroom.runtime.runtime import settings
-from postroom.settings import DJANGO
 
 
 def django_is_used() -> bool:

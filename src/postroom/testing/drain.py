@@ -7,6 +7,7 @@ from contextlib import closing
 
 from msgspec import structs
 
+from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.brokers.memory import MemoryBroker, QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.consumer.in_flight import InFlightEvent
@@ -18,7 +19,6 @@ from postroom.executor.executor import declaration_of
 from postroom.executor.failure import Undecodable
 from postroom.executor.protocol import Failed, QueueDeclaration
 from postroom.executor.runner import QueueRunner
-from postroom.policy.verdict import FailureKind, Moment
 from postroom.queues import registry
 from postroom.queues.assign import Assignment
 from postroom.queues.queue import SIGNALS_SUFFIX, Throttle

@@ -1,11 +1,11 @@
 """A drain that simulates faults: see ``fault_mode``."""
 
+from postroom.base.policy.blame import blame
+from postroom.base.policy.verdict import Bury, after_crash
 from postroom.consumer.in_flight import InFlightEvent
 from postroom.consumer.inline import InlineOutcome
 from postroom.consumer.queue_state import QueueState
 from postroom.executor.protocol import Failed
-from postroom.policy.blame import blame
-from postroom.policy.verdict import Bury, after_crash
 
 from .drain import Drain
 from .fault_mode import Faults

@@ -11,10 +11,10 @@ from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from postroom.base.system.threads import into
 from postroom.executor.callers_loop import CallersLoop, cancel_other_tasks
 from postroom.runtime.runtime import current
 from postroom.runtime.worker_loop import WorkerLoop, awaiting, current_loop
-from postroom.threads import into
 
 from .application import django_is_used
 

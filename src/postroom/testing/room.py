@@ -10,6 +10,10 @@ from typing import Any, TypeVar, overload
 
 from msgspec import Struct
 
+from postroom.base.settings import TEST_BROKER
+from postroom.base.wire.codec import parse
+from postroom.base.wire.headers import RUNNER, name_of, text
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
 from postroom.errors import NoReply, PostroomError, SettingsError
@@ -20,10 +24,6 @@ from postroom.queues import registry
 from postroom.queues.queue import Queue, QueueLike
 from postroom.runtime.attempt import running
 from postroom.runtime.runtime import CHILD_OF_A_TEST, Runtime, current, override, swap
-from postroom.settings import TEST_BROKER
-from postroom.wire.codec import parse
-from postroom.wire.headers import RUNNER, name_of, text
-from postroom.wire.message import Message
 
 from .application import load_workers, worker_context
 from .commits import Commits

@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemorySession
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, Session
-from postroom.policy.report import InHand, WorkerReport
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply
 from testbed.waiting import PATIENCE
 
 T = TypeVar("T")

@@ -2,10 +2,10 @@
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as past
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import SweepAction
 from postroom.brokers.session import Delivery
-from postroom.wire import headers as past
-from postroom.wire.message import Headers, Message
 
 from .site import Site
 

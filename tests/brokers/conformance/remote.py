@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
-from postroom.wire.message import Headers, Message
 from testbed.waiting import PATIENCE
 
 from .consumer import Consumer

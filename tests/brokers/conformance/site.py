@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, Protocol, TypeVar
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
-from postroom.wire.message import Message, new_id
 from testbed.postgres import Postgres
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode

@@ -16,10 +16,10 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from postroom.base.wire import headers as past
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.brokers.session import Delivery
-from postroom.wire import headers as past
-from postroom.wire.message import Message
 from testbed.waiting import eventually
 from tests.brokers.conformance.model import UNDERWAY, Model
 from tests.brokers.conformance.site import Site, ids, letters, message, new_queue

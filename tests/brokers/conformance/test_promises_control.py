@@ -5,12 +5,12 @@ import time
 
 import pytest
 
+from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.wire import headers as past
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, SweepAction
 from postroom.brokers.questions import Cancelling
-from postroom.policy.report import InHand, WorkerReport
-from postroom.wire import headers as past
-from postroom.wire.event import Progress
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue
 

@@ -2,8 +2,8 @@
 
 import time
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.wire.message import Message, new_id
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import Site, ids
 

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
+from postroom.base.wire import headers as past
 from postroom.brokers.base import Broker
 from postroom.brokers.session import Delivery
-from postroom.wire import headers as past
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, message, messages

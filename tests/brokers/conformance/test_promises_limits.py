@@ -2,9 +2,9 @@
 
 import time
 
+from postroom.base.wire.headers import LIMIT_KEY
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.wire.headers import LIMIT_KEY
-from postroom.wire.message import Message, new_id
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
+from postroom.base.wire import headers as past
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.session import Delivery
-from postroom.wire import headers as past
-from postroom.wire.message import Message, new_id
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, letters

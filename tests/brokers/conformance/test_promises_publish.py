@@ -6,11 +6,11 @@ import time
 
 import pytest
 
+from postroom.base.wire.message import Headers, Message, check_headers, check_id, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from postroom.errors import NotPublished
-from postroom.wire.message import Headers, Message, check_headers, check_id, new_id
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from postroom.base.wire import headers as past
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.errors import BrokerError
-from postroom.wire import headers as past
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters
 

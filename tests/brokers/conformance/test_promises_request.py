@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from postroom.errors import NoReply, NotPublished
-from postroom.wire import headers as h
-from postroom.wire.message import Header
-from postroom.wire.reply import Reply
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry, StreamReader
-from postroom.wire.message import Message, new_id
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import Site, new_queue
 

@@ -2,9 +2,9 @@
 
 import time
 
+from postroom.base.wire.headers import LIMIT_KEY, URGENT, rescheduled
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
-from postroom.wire.headers import LIMIT_KEY, URGENT, rescheduled
-from postroom.wire.message import Message
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, letters, message, messages

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 import psycopg
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from postroom.base.policy.report import WorkerReport
 from postroom.brokers.base import Broker
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
-from postroom.policy.report import WorkerReport
 from testbed.postgres import Postgres
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import PostgreSQL

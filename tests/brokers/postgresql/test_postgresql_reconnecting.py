@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
+from postroom.base.wire.headers import KEY
 from postroom.brokers.base import Broker
 from postroom.brokers.postgresql import epoch, session_thread
-from postroom.wire.headers import KEY
 from testbed.pgbouncer import PgBouncer
 from testbed.postgres import Postgres, Replica
 from testbed.proxy import Proxy

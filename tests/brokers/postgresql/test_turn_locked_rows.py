@@ -8,11 +8,11 @@ from functools import partial
 import psycopg
 import pytest
 
+from postroom.base.wire import headers as h
 from postroom.brokers.postgresql import open_transactions, session_thread, turn
 from postroom.brokers.session import Delivery
 from postroom.extensions.results import results
 from postroom.extensions.results.states import ResultState
-from postroom.wire import headers as h
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import PooledPostgreSQL, PostgreSQL, ids, message, messages, new_queue
 

@@ -9,7 +9,7 @@ from typing import Any
 import pika
 import pytest
 
-from postroom.wire.message import Message, new_id
+from postroom.base.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError, NotPublished
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder

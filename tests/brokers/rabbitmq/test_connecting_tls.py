@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, STARTING, eventually

@@ -10,12 +10,12 @@ from pathlib import Path
 import pika
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.errors import SettingsError
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 import pika
 import pytest
 
+from postroom.base.policy.checks import CheckState
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import SweepAction
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import probes
 from postroom.errors import BrokerError, NotPublished
-from postroom.policy.checks import CheckState
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests import forked

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import sender
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NotPublished, PublishUnknown
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy, Way
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually

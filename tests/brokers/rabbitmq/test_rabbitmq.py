@@ -19,6 +19,8 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.base import SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
 from postroom.brokers.rabbitmq.amqp import tables
@@ -27,8 +29,6 @@ from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.rabbitmq.subscription import Acks
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, NotPublished, PublishUnknown, SettingsError, Unsupported
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, new_id
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, STARTING
 from testbed.waiting import eventually as wait
@@ -422,7 +422,7 @@ def test_a_program_that_published_ends_at_once(rabbit_node: RabbitNode, queue: s
     program = (
         "import sys, time, threading\n"
         "from postroom.brokers.rabbitmq.broker import RabbitMQBroker\n"
-        "from postroom.wire.message import Headers, Message, new_id\n"
+        "from postroom.base.wire.message import Headers, Message, new_id\n"
         "broker = RabbitMQBroker(sys.argv[1], None)\n"
         "broker.publish(sys.argv[2], [Message(new_id(), b'{}', {}, time.time())], 0, 30)\n"
         "print(time.time())\n"

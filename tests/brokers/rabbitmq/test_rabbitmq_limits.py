@@ -9,12 +9,12 @@ from contextlib import contextmanager
 import pika
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.reply import Reply, of_error
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.errors import NotPublished
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, new_id
-from postroom.wire.reply import Reply, of_error
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming

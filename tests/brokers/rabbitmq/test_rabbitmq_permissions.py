@@ -13,6 +13,9 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import delays, unroutable
@@ -23,9 +26,6 @@ from postroom.brokers.rabbitmq.readers import QueueLocked
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.stream import CANCELLED
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
-from postroom.wire.reply import Reply
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests import forked

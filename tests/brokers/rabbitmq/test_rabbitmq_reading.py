@@ -10,6 +10,7 @@ import pika
 import pytest
 
 from postroom import Queue
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, EventState, SweepAction
 from postroom.brokers.rabbitmq import delays, readers
 from postroom.brokers.rabbitmq.amqp.connection import Connection
@@ -18,7 +19,6 @@ from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, 
 from postroom.errors import BrokerError, NotPublished
 from postroom.operate.health.listing import listing
 from postroom.operate.health.problems.finder import ProblemFinder
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually

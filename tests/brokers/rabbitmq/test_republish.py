@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from postroom.base.wire import headers as h
 from postroom.brokers.base import Refused
 from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer

@@ -12,10 +12,10 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.reply import Reply
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import NoReply, NotPublished
-from postroom.wire import headers as h
-from postroom.wire.reply import Reply
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually

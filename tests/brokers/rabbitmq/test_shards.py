@@ -7,14 +7,14 @@ from contextlib import closing, suppress
 import pika
 import pytest
 
+from postroom.base.wire.headers import KEY, LIMIT_KEY, URGENT
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import control, topology
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.brokers.rabbitmq.session import RabbitMQSession
 from postroom.brokers.rabbitmq.shards import Shard
-from postroom.wire.headers import KEY, LIMIT_KEY, URGENT
-from postroom.wire.message import Message, new_id
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from postroom.base.wire.headers import URGENT
 from postroom.brokers.rabbitmq import control, subscription, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
-from postroom.wire.headers import URGENT
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer

@@ -11,10 +11,10 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.errors import NotPublished
-from postroom.wire.message import Message, new_id
 from testbed import rabbit
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually

@@ -10,6 +10,7 @@ from typing import Any
 import pika
 import pytest
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
@@ -19,7 +20,6 @@ from postroom.operate.health.run_checks import declared_bounds, of_queues, read
 from postroom.operate.queue_names import check
 from postroom.queues.queue import Queue
 from postroom.runtime import runtime
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer

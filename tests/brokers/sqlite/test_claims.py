@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.sqlite import claims, turn
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.errors import NotPublished
-from postroom.wire.message import Headers, Message
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, messages

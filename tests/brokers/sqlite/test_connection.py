@@ -84,7 +84,7 @@ def test_a_child_outlives_the_parent_that_had_the_file_open(broker: SQLiteBroker
     program = f"""
 import os, sys
 from postroom.brokers.sqlite.broker import SQLiteBroker
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 broker = SQLiteBroker({broker.url!r})
 publish = lambda name: broker.publish("q", [Message(name, b"1", {{}}, 1.0)], 0, 30)
 publish("parent")
@@ -114,7 +114,7 @@ def test_a_killed_publisher_leaves_whole_calls(broker: SQLiteBroker, path: Path)
     program = f"""
 import itertools
 from postroom.brokers.sqlite.broker import SQLiteBroker
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 broker = SQLiteBroker({broker.url!r})
 for call in itertools.count():
     broker.publish("q", [Message(f"{{call}}", b"1", {{}}, 1.0) for _ in range(50)], 0, 30)
@@ -237,7 +237,7 @@ def test_a_child_that_was_forked_in_c_publishes_after_its_parent_has_closed(path
     program = f"""
 import ctypes, os, sys
 from postroom.brokers.sqlite.broker import SQLiteBroker
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 # Without the hooks, Python itself may hang in the child: if another thread of the parent has just asked for the
 # interpreter's lock, the child waits until that thread has had it. So no thread asks.
 sys.setswitchinterval(1000)
@@ -284,7 +284,7 @@ def test_a_child_that_was_forked_in_the_middle_of_a_transaction_loses_nothing_si
 import ctypes, os, sys
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.errors import NotPublished
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 broker = SQLiteBroker("sqlite:///{path}")
 with broker._handle.transaction():
     if not ctypes.PyDLL(None).fork():

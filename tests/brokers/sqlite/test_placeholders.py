@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Message
 from postroom.brokers.sqlite import connection, placeholders
 from postroom.brokers.sqlite.broker import SQLiteBroker
-from postroom.wire.message import Message
 
 
 @pytest.mark.filterwarnings("error::DeprecationWarning")

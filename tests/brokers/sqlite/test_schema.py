@@ -6,10 +6,10 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from postroom.base.wire.headers import KEY, URGENT
 from postroom.brokers.sqlite import schema
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import connect
-from postroom.wire.headers import KEY, URGENT
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import ids, message, messages
 from tests.brokers.sqlite.conftest import Opened

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire.message import Message
 from postroom.brokers.sqlite import schema
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.brokers.sqlite.connection import connect
 from postroom.errors import BrokerError, NotPublished
-from postroom.wire.message import Message
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.fork import in_fork

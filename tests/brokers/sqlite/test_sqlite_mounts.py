@@ -13,7 +13,7 @@ PUBLISH = """
 import sys
 from postroom.brokers.sqlite.broker import SQLiteBroker
 from postroom.errors import PostroomError
-from postroom.wire.message import Message
+from postroom.base.wire.message import Message
 broker = SQLiteBroker("sqlite:///" + sys.argv[1])
 print([finding.what for finding in broker.diagnose() if finding.level == "problem"])
 try:

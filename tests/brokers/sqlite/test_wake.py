@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from postroom.base.policy.report import WorkerReport
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.sqlite import questions, wake
 from postroom.brokers.sqlite.liveness import Registration
-from postroom.policy.report import WorkerReport
 from testbed.waiting import PATIENCE
 
 

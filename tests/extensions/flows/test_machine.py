@@ -3,6 +3,8 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.extensions.flows.machine import (
     Action,
     Buried,
@@ -20,8 +22,6 @@ from postroom.extensions.flows.machine import (
 from postroom.extensions.flows.record import Suspension, stored_in
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import ENDED, FlowState
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 START = Message("order-7", b"7", {}, 5.0)
 SUSPENSIONS = [Suspension("sleep", until=9.0), Suspension("pack", 3), Suspension("wait_for paid", 0, {"paid": 0})]

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from postroom import cancel_event, event_status, list_flows, notify_flow, rewind_flow
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.operate.events.flow_details import look
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
-from postroom.wire.message import Message
 
 RELEASED = json.loads((Path(__file__).parent / "released.json").read_text())
 """What a consumer of the release ad953c2 has left in a SQLite broker, for each flow of ``tests.apps.upgraded``:

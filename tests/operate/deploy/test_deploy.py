@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.policy.checks import CheckState
 from postroom.cli.explain import paragraph
-from postroom.policy.checks import CheckState
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE, eventually
 from tests.consumer.stage import children

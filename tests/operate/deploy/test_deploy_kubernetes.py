@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import new_queue

@@ -1,10 +1,10 @@
 """Requeueing a dead letter with another payload."""
 
 from postroom import Queue, configure
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.operate.events.dead import replace
 from postroom.runtime import runtime
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 
 def test_an_urgent_event_is_urgent_with_another_payload() -> None:

@@ -12,19 +12,19 @@ import pytest
 from msgspec import structs
 
 from postroom import Bury, Queue, Run, assign_queue, flow, list_flows, queue_json_publish
+from postroom.base.text.matching import Value
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import EventState
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
 from postroom.history.recorder import WRITE_INTERVAL, Kept, Recorder
 from postroom.history.store import HistoryStore, store_of
-from postroom.matching import Value
 from postroom.operate.events.contents import kept_rows
 from postroom.operate.events.erase import erase
 from postroom.operate.events.search import Query, search
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 from tests.project import PATIENT_FLUSH, Project
 

@@ -21,6 +21,8 @@ from postroom import (
     queue_json_publish,
     rewind_flow,
 )
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.errors import PostroomError, UnknownQueue
@@ -35,8 +37,6 @@ from postroom.operate.health.listing import ListedQueue, Listing, with_flows
 from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 from testbed.waiting import eventually
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.segments import GapRow
@@ -17,8 +19,6 @@ from postroom.history.store import store_of
 from postroom.operate.events import actions
 from postroom.operate.events.search import Query, search
 from postroom.operate.events.story import story
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, new_id
 from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
 

@@ -17,6 +17,8 @@ import pytest
 import trustme
 from msgspec.structs import replace
 
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.stream import Entry
@@ -26,9 +28,7 @@ from postroom.operate.health.alert_checker import Checker, Findings
 from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
 from postroom.operate.health.alert_messages import AlertMessage, send
 from postroom.operate.health.problems import Problem
-from postroom.policy.checks import CheckState, Level
 from postroom.runtime.runtime import settings
-from postroom.threads import in_background
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.consumer.stage import ROOT, Stage

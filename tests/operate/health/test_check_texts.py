@@ -1,9 +1,9 @@
 import pytest
 
+from postroom.base.policy.checks import Bounds, Seen, waiting
+from postroom.base.policy.failures import Failure, FailureReport
+from postroom.base.policy.report import WorkerReport
 from postroom.operate.health.check_texts import describe
-from postroom.policy.checks import Bounds, Seen, waiting
-from postroom.policy.failures import Failure, FailureReport
-from postroom.policy.report import WorkerReport
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 import pytest
 from msgspec import structs
 
+from postroom.base.policy.checks import Level
+from postroom.base.policy.report import WorkerReport
 from postroom.brokers.base import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
@@ -15,8 +17,6 @@ from postroom.operate.health.listing import listing
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.run_checks import ALL_CONSUMERS
 from postroom.outbox.database import Waiting
-from postroom.policy.checks import Level
-from postroom.policy.report import WorkerReport
 
 
 class Patchy(MemoryBroker):

@@ -8,14 +8,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.session import Delivery
 from postroom.consumer import metrics, metrics_records
 from postroom.errors import NotPublished
 from postroom.operate.health.metrics import MetricsReader
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, new_id
 from testbed.waiting import PATIENCE
 from tests.consumer.stage import Stage
 

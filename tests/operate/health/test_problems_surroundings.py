@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from postroom import configure
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.report import WorkerReport
+from postroom.base.system.disks import Disk
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import open_transactions
-from postroom.disks import Disk
 from postroom.live.server import LiveServer
 from postroom.operate.health.problems import surroundings
 from postroom.operate.health.problems.surroundings import of_surroundings
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.report import WorkerReport
 from testbed.postgres import Postgres
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE, eventually

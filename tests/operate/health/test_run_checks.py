@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
+from postroom.base.policy.checks import CheckState
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.connect import connect
 from postroom.cli.explain import paragraph
-from postroom.policy.checks import CheckState
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
 from tests.forked import Process

@@ -10,10 +10,10 @@ from benchmarks.apps.record import folder
 from benchmarks.soaks.chaos.history import ADA, History, Publish, State
 from benchmarks.soaks.chaos.plan import SIMULATED
 from postroom import event_status, list_flows, queue_figures
+from postroom.base.wire.headers import NAME
 from postroom.errors import PostroomError
 from postroom.history.store import store_of
 from postroom.runtime.runtime import broker
-from postroom.wire.headers import NAME
 
 from . import workers  # noqa: F401 - event_status must know which workers keep results
 from .commands import CommandFailedError, dead_letters, search, search_for

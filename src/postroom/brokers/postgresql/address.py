@@ -9,8 +9,8 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import Conninfo
 
+from postroom.base.url import masked, namespace_of, split, unknown_option
 from postroom.errors import SettingsError
-from postroom.url import masked, namespace_of, split, unknown_option
 
 from .connection import Server
 from .login import Login

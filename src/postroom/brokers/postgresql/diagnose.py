@@ -8,10 +8,10 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Conninfo
 
+from postroom.base.system.disks import nearly_full
+from postroom.base.url import is_loopback
 from postroom.brokers.finding import Finding, Hazard, low_disk, no_writes, ok, problem, risk, warning
-from postroom.disks import nearly_full
 from postroom.errors import PostroomError
-from postroom.url import is_loopback
 
 from . import faults, open_transactions, sequences, sweep
 from .connection import Connection, Server

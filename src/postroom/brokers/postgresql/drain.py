@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.brokers.tables.columns import message
-from postroom.wire.message import Message
 
 from . import claims, liveness
 from .connection import Connection

@@ -10,9 +10,9 @@ Beside each of these lanes is one for urgent events: ``QUEUE#!``, and ``QUEUE#0!
 import random
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
 from postroom.brokers.stream import is_stream
-from postroom.wire import headers as h
-from postroom.wire.message import Headers
 
 SHARDS: Final = 16
 

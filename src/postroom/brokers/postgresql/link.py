@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 import psycopg
 
-from postroom.threads import new_lock
+from postroom.base.system.threads import new_lock
 
 from . import epoch, schema
 from .connection import Connection, Server

@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 import psycopg
 
+from postroom.base.url import split, without_login
 from postroom.brokers import secrets_file
-from postroom.url import split, without_login
 
 _T = TypeVar("_T")
 

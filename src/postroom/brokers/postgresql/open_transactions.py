@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
+from postroom.base.policy.checks import CheckState, Level
 from postroom.brokers.finding import Hazard
-from postroom.policy.checks import CheckState, Level
 
 IDLE_TRANSACTION: Final = 120.0
 """Seconds for which a transaction that has written, or that blocks others, may be idle."""

@@ -8,12 +8,12 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
+from postroom.base.system.threads import ServiceThread, gate, sleep
 from postroom.brokers import process_hooks
 from postroom.brokers.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
 from postroom.errors import BrokerError, PostroomError
-from postroom.threads import ServiceThread, gate, sleep
 
 from . import arrays, faults
 from .connection import Connection, Server

@@ -3,8 +3,8 @@
 import secrets
 from typing import Final
 
+from postroom.base.wire.reply import Reply
 from postroom.brokers.tables.columns import decoded
-from postroom.wire.reply import Reply
 
 from . import faults
 from .connection import Server

@@ -10,6 +10,7 @@ from typing import Final
 
 import psycopg
 
+from postroom.base.wire.reply import Reply
 from postroom.brokers.questions import Question, event_question
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
@@ -18,7 +19,6 @@ from postroom.brokers.tables.commands import Command
 from postroom.brokers.tables.session import TableSession
 from postroom.brokers.tables.session_thread import SessionThread
 from postroom.errors import BrokerError
-from postroom.wire.reply import Reply
 
 from . import claims, liveness, turn
 from .connection import Connection, Server

@@ -18,12 +18,12 @@ from typing import Any, Final
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict
 
+from postroom.base.wire.message import Message
 from postroom.brokers.questions import Cancelling
 from postroom.brokers.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.errors import BrokerError, OutboxError
-from postroom.wire.message import Message
 
 from . import cancellations
 from .connection import Server

@@ -14,15 +14,15 @@ import psycopg
 from msgspec import Struct, field
 from psycopg import errors
 
+from postroom.base.policy.urgent import most_urgent
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import Reply
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import Lost, TableSubscription
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.brokers.tables.publish import NOTIFY_HORIZON
 from postroom.errors import BrokerError
-from postroom.policy.urgent import most_urgent
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
-from postroom.wire.reply import Reply
 
 from . import arrays, claims, faults
 from .connection import IMPATIENT, Connection

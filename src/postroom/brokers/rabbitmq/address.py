@@ -8,9 +8,9 @@ from urllib.parse import parse_qsl, unquote
 
 from msgspec import Struct
 
+from postroom.base.url import checked_namespace, masked, split, unknown_option
 from postroom.brokers import secrets_file
 from postroom.errors import SettingsError
-from postroom.url import checked_namespace, masked, split, unknown_option
 
 PORTS: Final = {"amqp": 5672, "amqps": 5671}
 TLS_OPTIONS: Final = ("cafile", "certfile", "keyfile", "verify")

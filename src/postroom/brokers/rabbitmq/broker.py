@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from msgspec import structs
 
+from postroom.base.system.threads import on_new_loop
+from postroom.base.url import masked
+from postroom.base.wire.message import Message
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker, EventState, Figures, Found, MissingQueue, MoveCallback, SweepAction
 from postroom.brokers.questions import AnswerCallback, Cancelling, Question
 from postroom.brokers.session import Listener, Session
 from postroom.brokers.stream import CANCELLED, Entry, StreamReader
 from postroom.errors import BrokerError, PublishError
-from postroom.threads import on_new_loop
-from postroom.url import masked
-from postroom.wire.message import Message
-from postroom.wire.reply import Reply
 
 from . import (
     address,

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
-from postroom.wire.message import Message
 
 from . import due_times, messages, readers, topology
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted

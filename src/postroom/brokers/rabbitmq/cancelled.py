@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.stream import CANCELLED, STREAM_RETENTION
 from postroom.errors import BrokerError
-from postroom.wire.message import Message, new_id
 
 from . import streams
 from .amqp.connection import NotFound

@@ -9,10 +9,10 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.system.threads import Lock, new_lock
+from postroom.base.wire.message import Headers, Message
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
-from postroom.threads import Lock, new_lock
-from postroom.wire.message import Headers, Message
 
 from . import messages
 from .amqp import frames

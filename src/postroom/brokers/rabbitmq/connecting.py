@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Final, Protocol
 
+from postroom.base.policy.retry import backoff
+from postroom.base.system.threads import start
 from postroom.errors import BrokerError
-from postroom.policy.retry import backoff
-from postroom.threads import start
 
 from .address import Address, tls_context
 from .amqp.connection import ChannelClosed, Connection, NoAnswer, NotPermitted

@@ -7,9 +7,9 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from postroom.base.system.threads import on_new_loop
 from postroom.brokers.base import Figures, MoveCallback, SweepAction
 from postroom.errors import BrokerError
-from postroom.threads import on_new_loop
 
 from . import dead_letters, delays, notices, readers, starts, suspects, topology
 from .amqp.connection import Connection

@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from . import due_times, messages, readers, topology
 from .amqp.connection import Connection

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.wire.message import new_id
 from postroom.errors import BrokerError
-from postroom.wire.message import new_id
 
 from .amqp.connection import Channel, ChannelClosed, Connection, NotPermitted
 

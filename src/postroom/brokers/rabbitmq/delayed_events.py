@@ -5,10 +5,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.errors import Unsupported
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from . import delays, due_times, topology
 from .amqp.connection import Connection, NotPermitted

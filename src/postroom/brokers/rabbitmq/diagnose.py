@@ -8,10 +8,10 @@ from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.url import is_loopback
 from postroom.brokers.finding import Finding, Hazard, no_writes, ok, problem, risk, warning
 from postroom.errors import BrokerError, SettingsError
-from postroom.policy.checks import CheckState, Level
-from postroom.url import is_loopback
 
 from . import address, adopted, control, delays, policies, probes, topology
 from .amqp.connection import Connection

@@ -8,8 +8,8 @@ waits again if it arrives early.
 import time
 from typing import Final
 
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
 
 from . import delays, messages, topology
 from .confirms import ConfirmChannel

@@ -12,9 +12,9 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
+from postroom.base.url import masked, masked_url, split
 from postroom.brokers.base import DEAD_SUFFIX
 from postroom.errors import BrokerError, SettingsError
-from postroom.url import masked, masked_url, split
 
 from .address import Address, host_and_port, passwords, tls_context
 from .amqp.names import SEPARATOR, Names

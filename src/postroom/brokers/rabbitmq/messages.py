@@ -5,9 +5,9 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from postroom.wire.headers import CORRELATION, OURS, REPLY_TO, TEXTS, moment, without_middle
-from postroom.wire.message import RESERVED, Header, Headers, Message, new_id
-from postroom.wire.reply import Reply
+from postroom.base.wire.headers import CORRELATION, OURS, REPLY_TO, TEXTS, moment, without_middle
+from postroom.base.wire.message import RESERVED, Header, Headers, Message, new_id
+from postroom.base.wire.reply import Reply
 
 from .amqp import tables
 

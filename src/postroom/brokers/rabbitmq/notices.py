@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.wire import headers as h
 from postroom.brokers.questions import Answer, AnswerCallback, Cancel, Question, event_question
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
 
 from . import messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection, NotFound, NotPermitted

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
+from postroom.base.policy.checks import CheckState, Level
 from postroom.brokers.finding import Finding, Hazard, warning
-from postroom.policy.checks import CheckState, Level
 
 from . import adopted, delays, topology
 from .subscription import DEFAULT_TIMEOUT

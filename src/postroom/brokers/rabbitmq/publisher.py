@@ -5,11 +5,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from postroom.base.system.threads import ServiceThread, gate
+from postroom.base.wire.headers import KEY, LIMIT_KEY, urgent
+from postroom.base.wire.message import MAX_BODY_BYTES, Message
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsupported
-from postroom.threads import ServiceThread, gate
-from postroom.wire.headers import KEY, LIMIT_KEY, urgent
-from postroom.wire.message import MAX_BODY_BYTES, Message
 
 from . import delays, messages, topology
 from .io_thread import EXIT_TIMEOUT, IOThread

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import MAX_PEEKED
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from . import dead_letters, due_times, topology
 from .amqp.connection import Connection

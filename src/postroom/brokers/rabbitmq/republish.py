@@ -9,11 +9,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Refused
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply
 
 from . import delays, messages, topology
 from .amqp.connection import Channel, ChannelClosed, Connection

@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.reply import Reply
 from postroom.brokers.pending import Pending
 from postroom.errors import NoReply, NotPublished, PublishUnknown
-from postroom.wire import headers as h
-from postroom.wire.message import Message
-from postroom.wire.reply import Reply
 
 from . import messages
 from .amqp.connection import ChannelClosed, Connection

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.wire import headers as h
 from postroom.brokers.base import Refused, SweepAction
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
 
 from . import messages, readers
 from .amqp.connection import Connection, NotPermitted

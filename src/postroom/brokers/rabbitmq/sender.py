@@ -14,9 +14,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.background_tasks import BackgroundTasks
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.system.threads import Gate, new_lock
 from postroom.errors import BrokerError, SettingsError
-from postroom.threads import Gate, new_lock
 
 from . import delays, topology, unroutable
 from .amqp.connection import Connection

@@ -10,14 +10,14 @@ from typing import Final
 
 import msgspec
 
-from postroom.background_tasks import BackgroundTasks
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Refused
 from postroom.brokers.questions import Cancel, Cancelling
 from postroom.brokers.session import Delivery, InHandLimit, Listener, Session
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire import headers as h
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply
 
 from . import messages, notices, topology, unroutable
 from .amqp.connection import Channel, Connection, NoAnswer, NotFound, NotPermitted

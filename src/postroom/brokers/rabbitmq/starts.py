@@ -11,10 +11,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 
 from . import topology
 from .amqp.connection import Connection, NotPermitted

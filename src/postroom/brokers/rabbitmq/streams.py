@@ -14,9 +14,9 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
+from postroom.base.wire.message import new_id
 from postroom.brokers.stream import Entry, StreamChanged
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire.message import new_id
 
 from . import messages, topology
 from .amqp import frames

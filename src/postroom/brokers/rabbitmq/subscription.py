@@ -8,9 +8,9 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as h
 from postroom.brokers.session import Delivery, InHandLimit, Listener
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
 
 from . import adopted, delays, due_times, messages, topology
 from .amqp import frames

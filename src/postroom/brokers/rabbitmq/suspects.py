@@ -12,11 +12,11 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from . import browse, topology
 from .amqp.connection import Connection, NotPermitted

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header
 from postroom.brokers.base import DEAD_SUFFIX, MissingQueue
 from postroom.brokers.stream import RECENT_SUFFIX, STREAM_RETENTION, is_stream
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
-from postroom.wire.message import Header
 
 from . import adopted, delays
 from .amqp.connection import ChannelClosed, Connection, NotFound, NotPermitted

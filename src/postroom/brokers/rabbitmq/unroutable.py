@@ -12,9 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from postroom.base.policy.retry import backoff
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, SettingsError
-from postroom.policy.retry import backoff
 
 from . import delays
 from .amqp.connection import Connection

@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.wire.headers import key, urgent
+from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.segments import SegmentTables
@@ -18,8 +20,6 @@ from postroom.brokers.stream import Entry, StreamReader
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import SettingsError
-from postroom.wire.headers import key, urgent
-from postroom.wire.message import Headers, Message, new_id
 
 from . import faults, liveness, streams, wake
 from .connection import Handle

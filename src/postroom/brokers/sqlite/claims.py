@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.columns import valid
-from postroom.wire.message import Message
 
 from .schema import DELAYED, IN_HAND, NEXT_URGENT, READY
 

@@ -8,9 +8,9 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from postroom.base.system.disks import nearly_full
 from postroom.brokers import mounts
 from postroom.brokers.finding import Finding, Hazard, low_disk, no_writes, ok, problem, warning
-from postroom.disks import nearly_full
 
 from . import faults
 from .connection import Handle

@@ -9,11 +9,11 @@ from collections.abc import Collection, Iterable
 import msgspec
 from msgspec import structs
 
+from postroom.base.policy.report import WorkerReport
 from postroom.brokers.questions import AnswerCallback, Question, event_question
 from postroom.brokers.session import Listener
 from postroom.brokers.tables import answers
 from postroom.errors import BrokerError
-from postroom.policy.report import WorkerReport
 
 from .wake import ASKING, WakeSocket
 

@@ -5,9 +5,9 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from postroom.base.wire.reply import Reply
 from postroom.brokers.tables.columns import decoded, encoded
 from postroom.errors import BrokerError
-from postroom.wire.reply import Reply
 
 from . import faults, wake
 from .connection import Handle

@@ -8,9 +8,9 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from postroom.base.wire.message import Message
 from postroom.brokers.stream import STREAM_RETENTION, Entry, StreamChanged, max_stream_size
 from postroom.brokers.tables.columns import encoded, message
-from postroom.wire.message import Message
 
 from . import faults
 from .connection import Handle

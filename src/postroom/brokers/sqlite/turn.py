@@ -8,14 +8,14 @@ import sqlite3
 import time
 from collections.abc import Collection, Iterable, Sequence
 
+from postroom.base.policy.urgent import most_urgent
+from postroom.base.wire.headers import KEY
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.session import Delivery
 from postroom.brokers.tables.claims import LEASE, Lost, TableSubscription
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.commands import Command
-from postroom.policy.urgent import most_urgent
-from postroom.wire.headers import KEY
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply
 
 from . import replies, wake
 from .claims import OTHERS, URGENT, Places, claim, others_take, promote

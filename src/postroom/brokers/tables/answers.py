@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.policy.report import InHand, WorkerReport
 from postroom.brokers.questions import Answer, Question
-from postroom.policy.report import InHand, WorkerReport
 
 _reports: Final = msgspec.json.Decoder(WorkerReport)
 _of_an_event: "Final[msgspec.json.Decoder[bool | InHand | None]]" = msgspec.json.Decoder(bool | InHand | None)

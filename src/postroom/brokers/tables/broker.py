@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
+from postroom.base.wire.headers import revived
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, Found, MoveCallback, SweepAction
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
-from postroom.wire.headers import revived
-from postroom.wire.message import Headers, Message
-from postroom.wire.reply import Reply
 
 from .columns import message
 from .publish import TablePublisher

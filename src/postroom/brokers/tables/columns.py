@@ -2,7 +2,7 @@
 
 import msgspec
 
-from postroom.wire.message import Headers, Message, is_header
+from postroom.base.wire.message import Headers, Message, is_header
 
 
 def message(event_id: str, body: bytes | str, headers: str | None, published: float) -> Message:

@@ -9,9 +9,9 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Refused
-from postroom.wire.message import Headers
-from postroom.wire.reply import Reply
 
 from .sleeper import Sleeper
 

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import Gate, ServiceThread, gate
+from postroom.base.wire.message import Message
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown
-from postroom.threads import Gate, ServiceThread, gate
-from postroom.wire.message import Message
 
 TIMEOUT_GRACE: Final = 0.1
 """Seconds that a publish waits beyond its timeout, so that the writer thread can report the cause."""

@@ -5,12 +5,12 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
+from postroom.base.wire.reply import Reply
 from postroom.brokers import process_hooks
 from postroom.brokers.pending import Pending
 from postroom.errors import BrokerError
-from postroom.wire import headers as h
-from postroom.wire.message import Message
-from postroom.wire.reply import Reply
 
 from .trouble import Trouble
 from .watch import Channel, Watch

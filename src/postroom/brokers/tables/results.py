@@ -4,7 +4,7 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any, Final
 
-from postroom.threads import new_lock
+from postroom.base.system.threads import new_lock
 
 SQLITE: Final = (
     """

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import ServiceThread, gate, sleep
 from postroom.errors import BrokerError
-from postroom.threads import ServiceThread, gate, sleep
 
 STATEMENT_TIMEOUT: Final = 30.0
 

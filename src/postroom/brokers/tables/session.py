@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Headers
+from postroom.base.wire.reply import Reply
 from postroom.brokers.base import Refused
 from postroom.brokers.session import Delivery, Listener, Session
-from postroom.wire import headers as h
-from postroom.wire.message import Header, Headers
-from postroom.wire.reply import Reply
 
 from .broker import TableBroker
 from .commands import Command, CommandQueue, Turn

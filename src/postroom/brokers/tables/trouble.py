@@ -4,7 +4,7 @@ import logging
 import random
 import time
 
-from postroom.policy.retry import backoff
+from postroom.base.policy.retry import backoff
 
 LOG_LOCKED_AFTER = 5.0  # seconds for which a database may be locked before that is logged
 FIRST_BACKOFF = 0.05

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from postroom.threads import ServiceThread
+from postroom.base.system.threads import ServiceThread
 
 from .sleeper import Sleeper
 

@@ -8,12 +8,12 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
+from postroom.base.formatting import UNKNOWN, per_second, progress
+from postroom.base.policy.checks import long_after
+from postroom.base.policy.report import Running, WorkerReport
+from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
-from postroom.operate.formatting import UNKNOWN, per_second, progress
 from postroom.operate.health.listing import ListedQueue
-from postroom.policy.checks import long_after
-from postroom.policy.report import Running, WorkerReport
-from postroom.printable import safe_lines
 
 from .events import preview
 from .page import answer, may_change, may_see_payloads, page

@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.events import dead
-from postroom.threads import in_background
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""

@@ -8,14 +8,14 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
+from postroom.base.formatting import counted, named
+from postroom.base.system.threads import in_background
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.errors import PostroomError
 from postroom.operate.events import dead
-from postroom.operate.formatting import counted, named
-from postroom.printable import safe
-from postroom.threads import in_background
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .events import preview, whole_letter
 from .page import answer, may_see_payloads, page, record, shown

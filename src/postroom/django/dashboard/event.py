@@ -7,13 +7,13 @@ from urllib.parse import urlencode
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
+from postroom.base.formatting import moment
+from postroom.base.text.printable import safe_lines
+from postroom.base.wire import headers as h
 from postroom.history.attempt import Attempt
 from postroom.operate.events import actions, dead
 from postroom.operate.events.search import Query
 from postroom.operate.events.story import story
-from postroom.operate.formatting import moment
-from postroom.printable import safe_lines
-from postroom.wire import headers as h
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.formatting import clipped, first_line, payload
+from postroom.base.policy.error_groups import raised
+from postroom.base.text.printable import safe, safe_lines
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.operate.events.search import Hit
-from postroom.operate.formatting import clipped, first_line, payload
-from postroom.policy.error_groups import raised
-from postroom.printable import safe, safe_lines
 from postroom.queues.dead_letter import letter
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 PREVIEW_LENGTH: Final = 300
 """Characters of a payload in a list."""

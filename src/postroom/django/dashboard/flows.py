@@ -8,6 +8,8 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from msgspec import structs
 
+from postroom.base.text.printable import safe, safe_lines
+from postroom.base.wire.codec import BadBody, parse
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.questions import Cancelling
 from postroom.errors import BrokerError, PostroomError
@@ -16,8 +18,6 @@ from postroom.operate.events import dead, flow_details, flows
 from postroom.operate.events.flow_details import Details
 from postroom.operate.events.purge import cancel
 from postroom.operate.queue_names import check
-from postroom.printable import safe, safe_lines
-from postroom.wire.codec import BadBody, parse
 
 from .chart import short_span
 from .events import preview, whole_payload

@@ -5,10 +5,10 @@ from typing import Final
 from django.http import HttpRequest, HttpResponse
 from msgspec import structs
 
-from postroom.operate.formatting import count
+from postroom.base.formatting import count
+from postroom.base.policy.checks import SEVERITY
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.metrics import ALL
-from postroom.policy.checks import SEVERITY
 
 from .chart import PERIODS, charts, sum_of
 from .consumers import running_events

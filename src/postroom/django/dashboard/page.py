@@ -12,11 +12,11 @@ from django.template.loader import render_to_string
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_http_methods
 
+from postroom.base.formatting import first_line
+from postroom.base.text.printable import safe
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
 from postroom.operate.events import audit
-from postroom.operate.formatting import first_line
-from postroom.printable import safe
 from postroom.runtime.runtime import broker
 
 from .without_project import Visitor, render

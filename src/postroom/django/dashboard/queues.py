@@ -6,15 +6,15 @@ from typing import Final
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
+from postroom.base.formatting import counted
+from postroom.base.policy.checks import Level
+from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
 from postroom.errors import PostroomError
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.purge import purge
-from postroom.operate.formatting import counted
 from postroom.operate.queue_names import check
-from postroom.policy.checks import Level
-from postroom.printable import safe
 from postroom.queues.queue import STEPS_SUFFIX
 
 from .chart import PERIODS, charts

@@ -11,13 +11,13 @@ from django.urls import reverse
 from django.utils.html import format_html_join
 from msgspec import Struct, structs
 
+from postroom.base.formatting import UNKNOWN, count, counted, span
+from postroom.base.policy.checks import CheckState
 from postroom.cli.verbs import by_manage
 from postroom.consumer.metrics_records import Outcomes
-from postroom.operate.formatting import UNKNOWN, count, counted, span
 from postroom.operate.health.listing import NOT_MADE, ListedQueue
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import Problem
-from postroom.policy.checks import CheckState
 from postroom.runtime.runtime import settings as current_settings
 
 from .chart import failed, finished, mean_duration, short_span, sparkline, sum_of

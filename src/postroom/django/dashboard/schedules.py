@@ -7,11 +7,11 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
+from postroom.base.policy.checks import CheckState
+from postroom.base.text.printable import safe
 from postroom.history.attempt import Attempt
 from postroom.history.store import HistoryStore, store_of
 from postroom.operate.health.schedule_list import planned, publish_now
-from postroom.policy.checks import CheckState
-from postroom.printable import safe
 from postroom.runtime.extension import PlannedSchedule
 
 from .page import answer, may_change, may_see_payloads, page, record, shown

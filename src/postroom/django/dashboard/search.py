@@ -13,13 +13,13 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 
+from postroom.base.formatting import counted
+from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
 from postroom.operate.events import actions
 from postroom.operate.events.contents import MARK_SIZE
 from postroom.operate.events.search import OUTCOMES, STATES, Query, Result, search
-from postroom.operate.formatting import counted
 from postroom.operate.queue_names import check, known
-from postroom.threads import in_background
 
 from .events import hit_rows
 from .page import answer, may_change, may_see_payloads, page, record

@@ -5,13 +5,13 @@ from typing import Final
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import redirect
 
+from postroom.base.formatting import counted
+from postroom.base.text.printable import safe
+from postroom.base.wire.headers import was_rescheduled
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.purge import cancel
 from postroom.operate.events.search import Query, search
-from postroom.operate.formatting import counted
 from postroom.operate.queue_names import check
-from postroom.printable import safe
-from postroom.wire.headers import was_rescheduled
 
 from .events import hit_rows
 from .page import answer, may_see_payloads, page, record

@@ -8,6 +8,7 @@ from typing import Final
 from django.db import connections
 from msgspec import Struct
 
+from postroom.base.policy.checks import CheckState, Level
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
 from postroom.operate.health.background import Refreshed
@@ -15,7 +16,6 @@ from postroom.operate.health.listing import Listing, listing, with_flows
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import Problem, ProblemFinder, not_checked
 from postroom.operate.import_application import what_and_where
-from postroom.policy.checks import CheckState, Level
 from postroom.runtime import runtime
 
 from .dead_letters import DeadLetters

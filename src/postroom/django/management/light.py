@@ -11,9 +11,9 @@ from typing import NoReturn
 from django.apps import apps
 from django.core.management import find_commands, load_command_class
 
-from postroom.child_processes import PYTHONPATH_BEFORE, python
+from postroom.base.settings import DJANGO
+from postroom.base.system.child_processes import PYTHONPATH_BEFORE, python
 from postroom.django import manage
-from postroom.settings import DJANGO
 
 
 def become_consumer_early() -> None:

@@ -5,12 +5,12 @@ from datetime import UTC
 
 from django.db import DatabaseError
 
+from postroom.base.wire.message import id_for_job
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, warning
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
 from postroom.queues import registry
 from postroom.runtime.extension import Extension, PlannedSchedule
-from postroom.wire.message import id_for_job
 
 from .models import Schedule
 

@@ -8,13 +8,13 @@ from django.urls import get_script_prefix
 from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
+from postroom.base.wire.message import id_for_job
 from postroom.django.event_progress import address, shown
 from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
 from postroom.errors import PostroomError
 from postroom.extensions.event_status import EventStatus
 from postroom.queues import registry
 from postroom.queues.queue import Queue
-from postroom.wire.message import id_for_job
 
 register = template.Library()
 

@@ -5,7 +5,7 @@ import time
 from django import template
 from django.utils.html import format_html
 
-from postroom.operate import formatting
+from postroom.base import formatting
 
 register = template.Library()
 register.filter("count", formatting.count)

@@ -8,13 +8,13 @@ from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from postroom.base.system.threads import into, new_lock
+from postroom.base.wire import headers as h
 from postroom.errors import PostroomError
 from postroom.queues.signals import EventCancelled, TimeLimitReached
 from postroom.runtime import statements
 from postroom.runtime.attempt import Attempt, running
 from postroom.runtime.runtime import current
-from postroom.threads import into, new_lock
-from postroom.wire import headers as h
 
 if TYPE_CHECKING:
     import asyncio

@@ -5,6 +5,8 @@ from collections.abc import Callable
 from threading import TIMEOUT_MAX
 from typing import Final
 
+from postroom.base.system.threads import apart
+from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.results.results import results_beside
@@ -13,8 +15,6 @@ from postroom.publish.publish import send
 from postroom.queues.queue import SIGNALS_SUFFIX
 from postroom.runtime.extension import CancelRequest
 from postroom.runtime.runtime import broker, current
-from postroom.threads import apart
-from postroom.wire import headers as h
 
 from . import signals
 from .failure import Failure

@@ -6,12 +6,12 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
+from postroom.base.system.threads import new_lock
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
 from postroom.runtime.runtime import current
-from postroom.threads import new_lock
 
 from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of

@@ -12,6 +12,11 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.system.threads import apart
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody
+from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reply import WrongReply
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
@@ -19,11 +24,6 @@ from postroom.publish.publish import MAX_DELAY, headers_of, message_of
 from postroom.queues.signals import EventCancelled, Retry
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.runtime import current
-from postroom.threads import apart
-from postroom.wire import headers as h
-from postroom.wire.codec import BadBody
-from postroom.wire.message import Message, new_id
-from postroom.wire.reply import WrongReply
 
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure

@@ -5,18 +5,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from postroom.base.policy.verdict import FailedAttempt, FailureKind
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.policy.verdict import FailedAttempt, FailureKind
 from postroom.queues import registry
 from postroom.queues.signals import Drop
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.extension import CancelRequest, Extension, Handler
 from postroom.runtime.runtime import current
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from . import cancelling, steps
 from .failure import Failure

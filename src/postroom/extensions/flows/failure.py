@@ -5,12 +5,12 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
 from postroom.errors import StepFailed
 from postroom.queues import exception_text
 from postroom.queues.retry_rule import RetryRule, rule_for
 from postroom.queues.signals import Bury, Signal, TimeLimitReached
-from postroom.wire import headers as h
-from postroom.wire.message import Headers
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
 """The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from postroom.wire.codec import is_pydantic
+from postroom.base.wire.codec import is_pydantic
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 OPAQUE: Final = "?"

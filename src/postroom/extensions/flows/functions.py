@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from postroom.annotations import signature, type_hint
+from postroom.base.system.annotations import signature, type_hint
 from postroom.errors import DeclarationError, PostroomError
 from postroom.queues import project
 from postroom.queues.signals import NeedsNewerCode

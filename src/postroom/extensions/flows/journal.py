@@ -8,14 +8,14 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.tables.results_thread import ResultsThread
 from postroom.errors import BrokerError
 from postroom.extensions.results.results import MAX_RETENTION, Row
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.queues.signals import Drop, Retry
 from postroom.runtime.attempt import Attempt
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 
 from . import exactly_once, waits
 from .definition import Definition

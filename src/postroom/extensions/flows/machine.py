@@ -39,9 +39,9 @@ from typing import assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.extensions.results.states import ENDED, FlowState
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .record import NOTIFIED, SUSPENDED, Record, Stored, Suspension
 

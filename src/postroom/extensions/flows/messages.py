@@ -10,9 +10,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.queues.queue import bounded_key
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 
 TIMER_PREFIX: Final = "timer-"
 """Begins the id of every ``Timer``."""

@@ -5,9 +5,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.wire.message import Message
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.wire.message import Message
 
 NOTIFIED: Final = "?"
 """The prefix of the step under which notifications are stored."""

@@ -6,6 +6,8 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.wire.message import Message, check_id
+from postroom.base.wire.reply import WrongReply
 from postroom.brokers.questions import Cancelling
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -15,8 +17,6 @@ from postroom.queues import registry
 from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import current
-from postroom.wire.message import Message, check_id
-from postroom.wire.reply import WrongReply
 
 from .functions import as_json
 from .machine import Action, Cancel

@@ -4,8 +4,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
 
 ID_PREFIX: Final = "step-"
 

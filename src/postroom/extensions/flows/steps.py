@@ -13,6 +13,10 @@ from typing import Any, Final
 
 from msgspec import UNSET, Struct, structs
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import TOO_DEEP
+from postroom.base.wire.message import Message
+from postroom.base.wire.reply import WrongReply
 from postroom.brokers.base import SweepAction
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extensions.results.retrying import retry_while_unavailable
@@ -22,10 +26,6 @@ from postroom.queues import registry
 from postroom.queues.queue import Queue
 from postroom.runtime.attempt import Attempt
 from postroom.runtime.runtime import broker
-from postroom.wire import headers as h
-from postroom.wire.codec import TOO_DEEP
-from postroom.wire.message import Message
-from postroom.wire.reply import WrongReply
 
 from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import Definition, StepOptions

@@ -16,7 +16,7 @@ from uuid import UUID
 import msgspec
 from msgspec.inspect import type_info
 
-from postroom.wire.codec import (
+from postroom.base.wire.codec import (
     TOO_DEEP,
     BadBody,
     Codec,
@@ -26,7 +26,7 @@ from postroom.wire.codec import (
     name_of,
     with_models,
 )
-from postroom.wire.reply import WrongReply
+from postroom.base.wire.reply import WrongReply
 
 from .fingerprint import fields_of
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.system.threads import new_lock
 from postroom.outbox.dialect import NOW, Dialect
-from postroom.threads import new_lock
 
 log = logging.getLogger("postroom")
 

@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from postroom.base.policy.retry import backoff
+from postroom.base.system.threads import apart
 from postroom.brokers.base import Refused
 from postroom.errors import BrokerError
-from postroom.policy.retry import backoff
 from postroom.queues.signals import Retry
 from postroom.runtime.attempt import running
-from postroom.threads import apart
 
 from .results import Results, results
 

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from msgspec import Struct, structs
 
+from postroom.base.settings import DEFAULT_GRACE, Settings
+from postroom.base.url import masked
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.import_application import load
 from postroom.queues import registry
 from postroom.queues.discovery import NAME_THE_FACTORY
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import connect, settings
-from postroom.settings import DEFAULT_GRACE, Settings
-from postroom.url import masked
 
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""

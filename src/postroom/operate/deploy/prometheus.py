@@ -1,7 +1,7 @@
 """The scrape job and the alerting rules of Prometheus, with the exporter's unit and a dashboard."""
 
+from postroom.base.policy.checks import CheckState
 from postroom.operate.health.run_checks import LATE
-from postroom.policy.checks import CheckState
 
 from . import grafana
 from .plan import Plan

@@ -7,15 +7,15 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.text.matching import Value
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import ResultsTable
 from postroom.brokers.stream import STREAM_SUFFIX
 from postroom.extensions.flows.record import stored_in
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import NOT_ENDED
 from postroom.history.attempt import Attempt
-from postroom.matching import Value
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 CELERY_RESULTS: Final = "celery-results"
 """Stands in the column ``queue`` of the rows of Celery's result backend."""

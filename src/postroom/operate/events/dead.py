@@ -12,17 +12,17 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.error_groups import signature
+from postroom.base.text.matching import Value
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, MissingQueue, SweepAction
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside
-from postroom.matching import Value
 from postroom.operate.queue_names import known
-from postroom.policy.error_groups import signature
 from postroom.publish.publish import queue_json_publish
 from postroom.queues.dead_letter import Letter, letter
-from postroom.wire import headers as h
-from postroom.wire.codec import BadBody, parse
-from postroom.wire.message import Message
 
 from .contents import mark
 

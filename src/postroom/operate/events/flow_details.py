@@ -7,18 +7,18 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.formatting import clipped, first_line, moment, progress, span
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, EventState, Found
 from postroom.extensions.flows.failure import Failure
 from postroom.extensions.flows.fingerprint import source_in
 from postroom.extensions.flows.record import NOTIFIED, Record, stored_in, taken_in
 from postroom.extensions.results.results import Items, Results, Row, results_of
 from postroom.extensions.results.states import StepState
-from postroom.operate.formatting import clipped, first_line, moment, progress, span
-from postroom.printable import safe
 from postroom.runtime.runtime import current
-from postroom.wire import headers as h
-from postroom.wire.event import Progress
-from postroom.wire.message import Message
 
 from .flows import NOT_ENDED, STATES, Flow, StateName, find
 

@@ -7,6 +7,9 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
+from postroom.base.formatting import first_line, moment
+from postroom.base.text.printable import safe
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
@@ -17,13 +20,10 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results, Row, results_of
 from postroom.extensions.results.states import FlowState
-from postroom.operate.formatting import first_line, moment
-from postroom.printable import safe
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
 from postroom.runtime import runtime
-from postroom.wire.message import Message, new_id
 
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
 STATES: Final[dict[FlowState, StateName]] = {

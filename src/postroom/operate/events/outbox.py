@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.system.threads import in_background
 from postroom.brokers import mounts
 from postroom.errors import OutboxError
 from postroom.outbox.database import MissingTables, Waiting
 from postroom.relay.sources import Source
-from postroom.threads import in_background
 
 READ_TIMEOUT = 5.0
 """Seconds in which a database must answer."""

@@ -10,20 +10,20 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from postroom.base.formatting import counted, moment
+from postroom.base.text.matching import Value
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message, created
 from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
 from postroom.errors import PostroomError
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
 from postroom.history.attempt import Attempt
 from postroom.history.store import store_of
-from postroom.matching import Value
-from postroom.operate.formatting import counted, moment
 from postroom.operate.queue_names import known
 from postroom.queues import registry
 from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.relay.sources import sources
-from postroom.wire import headers as h
-from postroom.wire.message import Headers, Message, created
 
 from . import flows
 from .contents import Kept, in_attempt, in_kept, in_message, kept_rows, mark

@@ -7,6 +7,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, created, may_be_id
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.brokers.stream import is_stream
 from postroom.errors import PostroomError
@@ -17,8 +19,6 @@ from postroom.extensions.results.states import ResultState
 from postroom.history.attempt import Attempt
 from postroom.history.store import store_of
 from postroom.operate.queue_names import known
-from postroom.wire import headers as h
-from postroom.wire.message import Message, created, may_be_id
 
 from .contents import CELERY_RESULTS
 from .search import STATES, Hit, Query, Result, finished_hit, history_gaps, hit_of, outbox_gaps, search

@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.policy.checks import CheckState, Level
 from postroom.consumer.application_process import ApplicationProcess, serve
 from postroom.errors import BrokerError, PostroomError
 from postroom.executor.protocol import Start
 from postroom.operate.import_application import load, what_and_where
-from postroom.policy.checks import CheckState, Level
 from postroom.queues import registry
 from postroom.runtime import runtime
 

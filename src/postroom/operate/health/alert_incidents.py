@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from postroom.policy.checks import CheckState, Level
+from postroom.base.policy.checks import CheckState, Level
 
 from .alert_checker import CHECKER
 from .problems import Problem

@@ -17,10 +17,10 @@ from urllib.request import Request, urlopen
 
 from msgspec import Struct
 
-from postroom.operate.formatting import clipped, span
-from postroom.printable import safe
+from postroom.base.formatting import clipped, span
+from postroom.base.settings import DJANGO
+from postroom.base.text.printable import safe
 from postroom.runtime import runtime
-from postroom.settings import DJANGO
 
 from .alert_incidents import Alert, Incident, Reason
 

@@ -25,13 +25,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.formatting import first_line
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.system.threads import in_background
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.consumer.shared_log import read_record
 from postroom.errors import PostroomError
-from postroom.operate.formatting import first_line
-from postroom.policy.checks import CheckState, Level
-from postroom.threads import in_background
-from postroom.wire.message import Message, new_id
 
 from .alert_checker import Checker, Findings
 from .alert_incidents import NOTHING_KNOWN, Incident, compare

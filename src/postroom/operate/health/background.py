@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
-from postroom.threads import in_background
+from postroom.base.system.threads import in_background
 
 MAX_AGE: Final = 10.0
 """Seconds for which an expired value may stand in for one that is still being read."""

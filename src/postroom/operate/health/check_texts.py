@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from postroom.operate.formatting import counted, with_name
-from postroom.policy import checks
-from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
-from postroom.policy.failures import always_failing
-from postroom.policy.report import Running, WorkerReport, backlog, stranger
+from postroom.base.formatting import counted, with_name
+from postroom.base.policy import checks
+from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.base.policy.failures import always_failing
+from postroom.base.policy.report import Running, WorkerReport, backlog, stranger
 
 from .listing import REPORT_TIMEOUT
 

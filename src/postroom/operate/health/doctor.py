@@ -8,16 +8,19 @@ from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
 
+from postroom.base.formatting import counted
+from postroom.base.policy import checks
+from postroom.base.policy.checks import CheckState, Level, letters, working
+from postroom.base.policy.report import stranger
+from postroom.base.settings import DJANGO, SETTINGS, Settings
+from postroom.base.url import masked
+from postroom.base.wire.decodable import trouble
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import Outbox, look
-from postroom.operate.formatting import counted
 from postroom.operate.import_application import load
 from postroom.operate.queue_names import known
-from postroom.policy import checks
-from postroom.policy.checks import CheckState, Level, letters, working
-from postroom.policy.report import stranger
 from postroom.queues import registry, unused_broker
 from postroom.queues.project import packages
 from postroom.queues.schedule_doubts import doubt
@@ -25,9 +28,6 @@ from postroom.relay.sources import sources
 from postroom.runtime import runtime
 from postroom.runtime.extension import Extension
 from postroom.runtime.runtime import connect, settings
-from postroom.settings import DJANGO, SETTINGS, Settings
-from postroom.url import masked
-from postroom.wire.decodable import trouble
 
 from .check_texts import SHARED_NEXT, how_long, shared_with
 from .listing import ListedQueue, in_broker

@@ -2,9 +2,9 @@
 
 from msgspec import Struct, structs
 
+from postroom.base.policy.report import Running
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import look
-from postroom.policy.report import Running
 from postroom.publish.publish import refuse_on_a_loop
 from postroom.queues import registry
 from postroom.queues.queue import QueueLike

@@ -6,17 +6,17 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from postroom.base.formatting import first_line
+from postroom.base.policy.checks import longest
+from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.brokers.stream import is_stream
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
 from postroom.operate.events import flows
 from postroom.operate.events.outbox import NOTHING, Outbox, by_queue
-from postroom.operate.formatting import first_line
 from postroom.operate.queue_names import check, known
 from postroom.outbox.database import Waiting
-from postroom.policy.checks import longest
-from postroom.policy.report import Running, WorkerReport, put_off, time_to_clear
 
 REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""

@@ -15,11 +15,11 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
+from postroom.base.system.threads import Lock, new_lock, start
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry
 from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
 from postroom.errors import BrokerError
-from postroom.threads import Lock, new_lock, start
 
 log = logging.getLogger("postroom")
 

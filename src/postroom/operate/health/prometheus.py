@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Final
 
+from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker, Figures
 from postroom.consumer.metrics_records import BOUNDS, Counts, Outcomes
 from postroom.errors import BrokerError
 from postroom.operate.events import outbox
 from postroom.operate.events.outbox import Outbox
-from postroom.printable import safe
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import settings
 

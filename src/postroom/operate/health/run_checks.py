@@ -8,14 +8,14 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from postroom.base.formatting import counted
+from postroom.base.policy import checks
+from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.stream import is_stream
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import NOTHING, Outbox, by_queue, look
-from postroom.operate.formatting import counted
 from postroom.operate.queue_names import OVERDUE_NEXT, check, known, overdue
-from postroom.policy import checks
-from postroom.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.queues import registry
 from postroom.relay.sources import sources
 

@@ -13,7 +13,7 @@ from django.core.mail import send_mail
 from django.db.models import F
 
 from postroom import queue_json_publish
-from postroom.printable import safe
+from postroom.base.text.printable import safe
 
 from .models import ErrorKind, ErrorMail
 from .queues import About, News, error_news

@@ -3,7 +3,7 @@
 import re
 from functools import lru_cache
 
-from postroom.identifiers import codes_in, without_identifiers
+from postroom.base.text.identifiers import codes_in, without_identifiers
 
 LONGEST = 1000
 """Characters of a message that count."""

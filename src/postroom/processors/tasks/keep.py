@@ -1,6 +1,6 @@
 """Erasing the results of tasks."""
 
-from postroom.matching import Value
+from postroom.base.text.matching import Value
 from postroom.processors.rows import erase_rows
 
 from .models import StoredResult

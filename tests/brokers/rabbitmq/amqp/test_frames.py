@@ -17,13 +17,13 @@ from hypothesis import strategies as st
 from pika import frame, spec
 from pika.channel import ContentFrameAssembler
 
+from postroom.base.policy.verdict import Moment, buried
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.rabbitmq import messages
 from postroom.brokers.rabbitmq.amqp.frames import Decoder, Delivered, Malformed, Receiver
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
-from postroom.policy.verdict import Moment, buried
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 

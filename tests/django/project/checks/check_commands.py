@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from postroom import queue_json_publish
-from postroom.child_processes import PYTHONPATH_BEFORE, restore_python_path
+from postroom.base.system.child_processes import PYTHONPATH_BEFORE, restore_python_path
 from postroom.cli import process_queue
 from postroom.cli.main import add_common_arguments
 from postroom.django.management.light import project_path

@@ -12,6 +12,7 @@ from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
 from postroom import Queue, Run, cancel_event, event_status, flow, idempotency_key, notify_flow, queue_json_publish
+from postroom.base.wire.message import Message, new_id
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
@@ -24,7 +25,6 @@ from postroom.runtime import runtime
 from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.room import Room
-from postroom.wire.message import Message, new_id
 
 Entry = import_module("ledger.models").Entry
 Deposit = import_module("ledger.queues").Deposit

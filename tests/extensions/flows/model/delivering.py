@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from postroom import Retry
+from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession, QueuedEvent, copied
 from postroom.consumer.inline import InlineConsumer
 from postroom.consumer.log import Log
@@ -21,7 +22,6 @@ from postroom.executor.executor import declaration_of
 from postroom.executor.protocol import Failed
 from postroom.queues import registry
 from postroom.runtime.worker_loop import WorkerLoop, current_loop
-from postroom.wire import headers as h
 from testbed.simulation.kernel import Process, current
 
 

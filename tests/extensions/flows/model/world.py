@@ -14,11 +14,11 @@ from functools import partial
 from unittest.mock import patch
 
 from postroom import cancel_event, event_status, notify_flow, queue_json_publish
+from postroom.base.wire import headers as h
 from postroom.brokers.base import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.results import results as results_module
-from postroom.wire import headers as h
 from testbed.simulation import system
 from testbed.simulation.kernel import Process, Waiters, current, exit_process
 from testbed.simulation.machine import simulate

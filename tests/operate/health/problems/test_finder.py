@@ -11,6 +11,10 @@ import msgspec
 import pytest
 
 from postroom import assign_queue
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.failures import Failure, FailureReport, RecentAttempts
+from postroom.base.policy.report import ExecutorReport
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.connect import connect
 from postroom.brokers.stream import Entry
@@ -20,12 +24,8 @@ from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, Listing
 from postroom.operate.health.problems import Problem, ProblemFinder
 from postroom.operate.health.problems.queues import failing_often
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.failures import Failure, FailureReport, RecentAttempts
-from postroom.policy.report import ExecutorReport
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE
-from tests.policy.test_checks import told
+from tests.base.policy.test_checks import told
 
 pytestmark = pytest.mark.usefixtures("own_registry")
 

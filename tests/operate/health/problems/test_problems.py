@@ -166,7 +166,7 @@ def test_all_report_a_queue_that_the_application_does_not_know(
         project.broker = project.environment["POSTROOM_BROKER"] = node.add_vhost(project.invites)
         project.environment["POSTROOM_MANAGEMENT"] = node.management_url
     project.ok("declare")
-    edit(project, "__init__", "", "from postroom.policy import checks\nchecks.ABANDONED = 0.0\n")
+    edit(project, "__init__", "", "from postroom.base.policy import checks\nchecks.ABANDONED = 0.0\n")
     enqueue = "from postroom import job\n@job\ndef refund() -> None: ...\nrefund.enqueue()"
     assert forked.run(["-c", enqueue], project.folder, project.environment).returncode == 0
     project.environment["POSTROOM_ALERTS"] = webhook.address

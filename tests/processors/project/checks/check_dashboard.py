@@ -15,6 +15,8 @@ from django.test import Client
 from django.utils.html import escape
 
 from postroom import Bury, Queue, assign_queue, queue_json_publish
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
 from postroom.consumer.metrics_records import (
     METRICS,
     Counts,
@@ -23,8 +25,6 @@ from postroom.consumer.metrics_records import (
 )
 from postroom.operate.events.dead import move
 from postroom.runtime.runtime import broker
-from postroom.wire import headers as h
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 
 orders = Queue("orders", str, max_attempts=1)

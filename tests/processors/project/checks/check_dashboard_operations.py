@@ -15,6 +15,11 @@ from checks.check_flow_pages import parcel
 from django.test import Client
 
 from postroom import assign_queue, job, queue_json_publish
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.report import ExecutorReport, Running, WorkerReport
+from postroom.base.settings import HistoryOptions
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
 from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.django.dashboard.watch import watch
@@ -24,13 +29,8 @@ from postroom.history.attempt import Attempt
 from postroom.history.store import HistoryStore
 from postroom.operate.events import audit
 from postroom.operate.health.problems import Problem
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.report import ExecutorReport, Running, WorkerReport
 from postroom.runtime.extension import PlannedSchedule
 from postroom.runtime.runtime import broker, current, swap
-from postroom.settings import HistoryOptions
-from postroom.wire.event import Progress
-from postroom.wire.message import Message, new_id
 from testbed.waiting import PATIENCE, eventually
 
 __all__ = ["_site", "parcel", "root", "staff"]

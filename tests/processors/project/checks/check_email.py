@@ -26,8 +26,8 @@ from django.utils import timezone
 from django.utils.log import AdminEmailHandler
 from django.utils.safestring import SafeString
 
+from postroom.base.policy.retry import backoff
 from postroom.errors import WrongPayload
-from postroom.policy.retry import backoff
 from postroom.processors.email import keep, mail_refused, mail_sent, notifications
 from postroom.processors.email.checks import check_backends
 from postroom.processors.email.models import StoredMail, Unsubscribed

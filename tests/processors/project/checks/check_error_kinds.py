@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from postroom import queue_json_publish
-from postroom.policy.error_groups import signature
+from postroom.base.policy.error_groups import signature
 from postroom.processors.errors import collect
 from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorSample

@@ -21,9 +21,9 @@ from playwright.sync_api import sync_playwright
 
 import postroom.django
 from postroom import Bury, EventStatus, Progress, Queue, assign_queue, job, queue_json_publish
+from postroom.base.wire.message import new_id
 from postroom.django.event_progress import shown
 from postroom.errors import PostroomError, UnknownQueue
-from postroom.wire.message import new_id
 from testbed.waiting import PATIENCE, eventually
 
 STATIC = Path(str(postroom.django.__file__)).parent / "static" / "postroom"

@@ -10,9 +10,9 @@ from checks.check_dashboard import _site, root, staff, text
 from django.test import Client
 
 from postroom import Bury, Run, flow, queue_json_publish
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.runtime.runtime import broker
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 __all__ = ["_site", "root", "staff"]
 

@@ -12,10 +12,10 @@ from django.test import Client
 from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import Queue, assign_queue, queue_json_publish
+from postroom.base.text.matching import Value
 from postroom.brokers.segments import GapRow
 from postroom.history.attempt import Attempt, LogLine
 from postroom.history.store import store_of
-from postroom.matching import Value
 from postroom.operate.events.erase import erase
 from postroom.processors.email.models import Unsubscribed
 from postroom.processors.push.models import SwitchedOff

@@ -16,7 +16,7 @@ from msgspec import Struct
 from pika import frame
 from pika.exceptions import AMQPError
 
-from postroom.threads import new_lock
+from postroom.base.system.threads import new_lock
 
 from .tables import short_text
 

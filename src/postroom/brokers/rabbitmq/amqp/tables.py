@@ -6,7 +6,7 @@ from typing import Any
 
 from pika import spec
 
-from postroom.wire.message import Header, Headers
+from postroom.base.wire.message import Header, Headers
 
 _SIZE = struct.Struct(">I")
 _LONG = struct.Struct(">q")

@@ -5,14 +5,14 @@ from typing import Any
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from postroom.base.settings import DJANGO
+from postroom.base.text.guesses import command_hint, wrong_flag
 from postroom.cli.main import main
 from postroom.cli.verbs import VERBS, by_manage
 from postroom.django.management.commands import process_queue
 from postroom.django.management.light import become
 from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
-from postroom.guesses import command_hint, wrong_flag
-from postroom.settings import DJANGO
 
 
 class Command(BaseCommand):

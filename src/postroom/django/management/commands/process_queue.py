@@ -3,11 +3,11 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
+from postroom.base.text.guesses import wrong_flag
 from postroom.cli import process_queue
 from postroom.cli.main import add_broker_argument
 from postroom.django.management.light import become
 from postroom.django.management.options import add_skip_checks
-from postroom.guesses import wrong_flag
 
 _OF_ZULIP = ("queue_name", "multi_threaded", "worker_num")  # these flags have underscores
 

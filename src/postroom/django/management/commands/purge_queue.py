@@ -4,6 +4,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from postroom.base.settings import DJANGO
 from postroom.cli import purge_queue
 from postroom.cli.errors import UsageError
 from postroom.cli.main import add_broker_argument
@@ -11,7 +12,6 @@ from postroom.cli.verbs import typed
 from postroom.django.management.options import add_skip_checks
 from postroom.django.management.within import within
 from postroom.errors import PostroomError
-from postroom.settings import DJANGO
 
 
 class Command(BaseCommand):

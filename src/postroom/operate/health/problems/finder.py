@@ -5,15 +5,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
+from postroom.base.formatting import first_line
+from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
 from postroom.errors import PostroomError
 from postroom.operate.events import audit
-from postroom.operate.formatting import first_line
 from postroom.operate.health import run_checks
 from postroom.operate.health.listing import ListedQueue, Listing, in_broker
 from postroom.operate.queue_names import OVERDUE_NEXT, overdue
-from postroom.policy.checks import SEVERITY, CheckState, Level
 from postroom.queues import registry
 from postroom.relay.sources import sources
 from postroom.runtime.runtime import current, settings

@@ -6,13 +6,13 @@ from typing import Final
 
 from msgspec import Struct, field, structs
 
+from postroom.base.formatting import first_line
+from postroom.base.policy.error_groups import signature
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
 from postroom.errors import BrokerError
-from postroom.operate.formatting import first_line
-from postroom.policy.error_groups import signature
-from postroom.printable import safe
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .problem import Problem, with_errors
 

@@ -6,14 +6,14 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.backlog import Minute
+from postroom.base.policy.cut_offs import CutOff
+from postroom.base.system.threads import on_new_loop
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry
 from postroom.brokers.stream_range import read_to
 from postroom.consumer.metrics_records import METRICS, Outcomes
 from postroom.consumer.shared_log import read_record
-from postroom.policy.backlog import Minute
-from postroom.policy.cut_offs import CutOff
-from postroom.threads import on_new_loop
 
 PERIOD: Final = 8 * 3600.0
 

@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 from msgspec import Struct, structs
 
-from postroom.operate.formatting import clipped, first_line
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.failures import MAX_ERRORS
+from postroom.base.formatting import clipped, first_line
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.failures import MAX_ERRORS
 
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
 

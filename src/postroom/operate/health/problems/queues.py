@@ -8,22 +8,22 @@ from typing import Final
 
 from msgspec import structs
 
+from postroom.base.formatting import clipped, counted, per_second, span, with_name
+from postroom.base.policy import checks, cut_offs
+from postroom.base.policy.backlog import Minute, Slowdown, causes, much_slower
+from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
+from postroom.base.policy.delays import is_old_pause
+from postroom.base.policy.failures import often_failing, together
+from postroom.base.policy.report import ExecutorReport, KeyShare, WorkerReport, backlog, busiest, pooled
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.history.attempt import values_of
 from postroom.operate.events.audit import Entry
-from postroom.operate.formatting import clipped, counted, per_second, span, with_name
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
-from postroom.policy import checks, cut_offs
-from postroom.policy.backlog import Minute, Slowdown, causes, much_slower
-from postroom.policy.checks import SEVERITY, Bounds, CheckState, Level
-from postroom.policy.delays import is_old_pause
-from postroom.policy.failures import often_failing, together
-from postroom.policy.report import ExecutorReport, KeyShare, WorkerReport, backlog, busiest, pooled
-from postroom.printable import safe
 from postroom.queues import registry
-from postroom.wire import headers as h
-from postroom.wire.message import Message
 
 from .problem import Problem, with_errors
 

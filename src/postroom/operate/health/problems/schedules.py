@@ -6,17 +6,17 @@ from datetime import UTC, datetime
 
 from msgspec import Struct
 
+from postroom.base.formatting import first_line, span
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.delays import SCHEDULE_LATE
+from postroom.base.policy.error_groups import signature
+from postroom.base.policy.failures import MANY, since_success, together
+from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.consumer.schedule_publisher import Record, stream_of
 from postroom.consumer.shared_log import read_record
-from postroom.operate.formatting import first_line, span
 from postroom.operate.health.check_texts import how_long
 from postroom.operate.health.listing import ListedQueue
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.delays import SCHEDULE_LATE
-from postroom.policy.error_groups import signature
-from postroom.policy.failures import MANY, since_success, together
-from postroom.printable import safe
 from postroom.queues import registry
 from postroom.runtime.extension import Extension, PlannedSchedule
 from postroom.runtime.runtime import current

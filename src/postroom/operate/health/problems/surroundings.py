@@ -6,6 +6,10 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from postroom.base.formatting import span
+from postroom.base.policy.checks import CheckState, Level
+from postroom.base.policy.report import WorkerReport
+from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Hazard, low_disk
 from postroom.brokers.postgresql import open_transactions
@@ -14,12 +18,8 @@ from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
 from postroom.operate.events.outbox import READ_TIMEOUT
-from postroom.operate.formatting import span
-from postroom.policy.checks import CheckState, Level
-from postroom.policy.report import WorkerReport
 from postroom.relay.sources import Source, sources
 from postroom.runtime.runtime import settings
-from postroom.threads import in_background
 
 from .problem import Problem
 

@@ -1,0 +1,109 @@
+"""Numbers, times and payloads as people read them in commands, checks and the dashboard. Text from payloads and
+headers is made safe for a terminal."""
+
+import time
+from typing import Any
+
+import msgspec
+
+from .text.printable import safe, safe_lines
+from .wire.codec import BadBody, parse
+from .wire.event import Progress
+from .wire.message import Message
+
+UNKNOWN = "–"  # noqa: RUF001 - a dash, not a minus
+
+
+def first_line(text: str) -> str:
+    """Returns the first line that is not empty, with unprintable characters escaped."""
+    return safe(next((line for line in text.splitlines() if line.strip()), "").strip())
+
+
+def named(name: str, text: str) -> str:
+    """Puts an event's name before a text about it, if it has a name."""
+    return f"{safe(name)}: {text}" if name else text
+
+
+def with_name(event_id: str, name: str) -> str:
+    """Returns an event's id, followed by its name if it has one."""
+    return safe(f"{event_id} ({name})" if name else event_id)
+
+
+def counted(number: int, noun: str = "event") -> str:
+    """Returns a number with its noun: ``1 event``, ``1,204 events``."""
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
+
+
+def count(number: int | None) -> str:
+    return UNKNOWN if number is None else f"{number:,}"
+
+
+def per_second(rate: float | None) -> str:
+    """Formats a rate: ``0.4/s``, ``1,204/s``."""
+    if rate is None:
+        return UNKNOWN
+    return f"{rate:.1f}/s" if 0 < rate < 10 else f"{rate:,.0f}/s"
+
+
+def span(seconds: float | None) -> str:
+    """A duration in its two largest units: ``12 s``, ``3 min 5 s``, ``2 d 4 h``."""
+    if seconds is None:
+        return UNKNOWN
+    if seconds < 1:
+        return f"{1000 * max(seconds, 0):.0f} ms"
+    left = int(seconds)
+    parts = []
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
+        if left >= size:
+            parts.append(f"{left // size} {unit}")
+            left %= size
+        elif parts:
+            break
+    return " ".join(parts[:2])
+
+
+def progress(its: Progress | None) -> str:
+    """Formats a worker's progress: ``3 of 10: page 3``."""
+    if its is None:
+        return UNKNOWN
+    numbers = " of ".join(
+        _number(each) for each in (its.done, its.total) if its.done is not None and each is not None
+    )
+    return ": ".join(filter(None, (numbers, first_line(its.text)))) or UNKNOWN
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value % 1 == 0 else f"{value:,.2f}"
+
+
+def moment(seconds: float | None, zone: bool = False) -> str:
+    """Seconds since the epoch as local time. ``zone``: with the name of its time zone."""
+    if seconds is None:
+        return UNKNOWN
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S %Z" if zone else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+    except (OverflowError, ValueError, OSError):  # another program may have written any number
+        return UNKNOWN
+
+
+def payload(body: bytes, indent: int = -1) -> str:
+    """Formats a body as JSON, by default in one line. A body that is not JSON is shown as text."""
+    try:
+        parse(body)
+    except BadBody:
+        return safe(body.decode("utf-8", "backslashreplace"))
+    return safe_lines(msgspec.json.format(body, indent=indent).decode())
+
+
+def payload_fields(message: Message) -> dict[str, Any]:
+    """Returns a body's fields for JSON output: ``payload``, or ``body`` in base64 if it is not JSON."""
+    try:
+        parse(message.body)
+    except BadBody:
+        return {"payload": None, "body": message.body}
+    return {"payload": msgspec.Raw(msgspec.json.format(message.body, indent=-1))}
+
+
+def clipped(text: str, width: int | None) -> str:
+    """At most ``width`` characters of the text; None means all."""
+    return text if width is None or len(text) <= width else text[: max(width - 1, 0)] + "…"

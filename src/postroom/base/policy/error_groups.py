@@ -1,0 +1,37 @@
+"""Decides which errors are the same. Dead letters, problems and alerts all group errors with this module."""
+
+import re
+from functools import lru_cache
+from typing import Final
+
+from postroom.base.text.identifiers import without_identifiers
+
+MAX_LENGTH: Final = 1000
+"""The number of characters of an error that are compared."""
+
+_BURIAL: Final = re.compile(r"it failed: |all \d+ attempts failed, the last with ")
+_CLASS: Final = re.compile(
+    r"""
+    # An exception's class, perhaps with the status that a client for HTTP, SMTP or a database puts first.
+      [\w.]*(?:http|status|response|api|smtp)\w*:\ \(?\d{3}\b
+    | [\w.]*(?:operational|integrity|programming|internal|database|data)error:\ \(\d{4},
+    | [a-z_][\w.]*(?=:\ |$)
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+
+
+@lru_cache(1000)
+def signature(error: str) -> str:
+    """Returns an error, or the reason of a dead letter, with "…" in the place of everything that varies from event to
+    event: ids, numbers, names, paths and quoted texts. Status codes and error codes stay. Errors with the same
+    signature belong to one group."""
+    error = raised(error)[:MAX_LENGTH]
+    end = found.end() if (found := _CLASS.match(error)) else 0
+    return error[:end] + without_identifiers(error[end:], "…")
+
+
+def raised(reason: str) -> str:
+    """Returns the exception that a dead letter's reason quotes, or else the whole reason."""
+    burial = _BURIAL.match(reason)
+    return reason[burial.end() :] if burial else reason

@@ -1,0 +1,152 @@
+"""The status reports of consumers, and the estimate of a queue's drain time."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.system.disks import Disk
+from postroom.base.wire.event import Progress
+
+from .failures import FailureReport
+
+MAX_RUNNING: Final = 100
+
+
+class Running(Struct, frozen=True):
+    """A running event in a consumer's report. A batch is represented by its first event."""
+
+    event: str
+    seconds: float  # its run time so far
+    limit: float | None  # its time limit
+    executor: int  # the process id
+    stack: str = ""  # only for a long-running worker that does not hang in C code
+    progress: Progress | None = None
+    name: str = ""
+
+
+class InHand(Struct, frozen=True):
+    """A consumer's answer about an event that it holds. ``running`` is true once the worker has started. ``attempt``
+    counts from 1. ``error`` is the error of the previous attempt, if any."""
+
+    running: bool
+    attempt: int
+    error: str
+    progress: Progress | None
+
+
+class Limited(Struct, frozen=True):
+    """The state of a queue's limits in one consumer."""
+
+    at_once: int  # the concurrency limit; 0 for none
+    interval: float  # seconds from one start to the next
+    put_off: int  # events that the consumer has postponed because of the limits
+    most: int | None  # the largest known backlog of a single key; None if the limits are not by key
+
+
+class ExecutorReport(Struct, frozen=True):
+    """An executor in a consumer's report. ``up`` is the seconds since it started. ``memory`` is its resident size in
+    bytes, or None if that is unknown. ``growth`` is the bytes per second by which it keeps growing, or 0.
+    ``suspects`` are the queues whose events may cause that."""
+
+    pid: int
+    up: float
+    memory: int | None = None
+    growth: float = 0.0
+    suspects: list[str] = []
+
+
+class KeyShare(Struct, frozen=True):
+    """The most frequent ordering key or limit key among ``total`` events, and the number of ``events`` with it."""
+
+    key: str
+    events: int
+    total: int
+
+
+class WorkerReport(Struct, frozen=True):
+    """One consumer's status for one queue. Times are in seconds. None means never, or not known yet."""
+
+    consumer: str
+    queue: str
+    up: float  # how long it has served the queue
+    slots: int  # how many events it can run at once
+    mean: float | None  # the recent run time of an event
+    rate: float  # the recent events per second
+    done: int
+    in_hand: int  # events that it has received and not finished
+    quiet: float | None  # the time since it last finished an event
+    emptied: float | None  # the time since it last found the queue empty
+    problem: str = ""  # why it cannot consume
+    running: list[Running] = []  # longest first, at most ``MAX_RUNNING``
+    stopping: bool = False  # it is shutting down, and takes no new events
+    executors: int = 0  # how many can take events of this queue
+    limited: Limited | None = None  # None if the queue has no limits
+    failures: FailureReport = FailureReport()
+    project: list[str] = []  # see ``queues.project``; empty if unknown
+    release: str = ""  # the setting ``release``
+    processes: list[ExecutorReport] = []  # the executors that serve this queue; one may serve other queues too
+    grace: float | None = None  # the time that running events get at a shutdown
+    busiest: KeyShare | None = None  # among the events that it holds or has postponed; None if they have no keys
+    disks: list[Disk] = []  # those of its disks that are nearly full
+    payloads: dict[str, str] = {}  # the beginnings of those of ``running``, by id; only for those who may see them
+
+
+def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:
+    """Returns whether all expected consumers have answered. ``expected`` counts each queue's consumers, without the
+    stopping ones. Where it is 0, any one answer is enough."""
+    staying = Counter(report.queue for report in reports if not report.stopping)
+    heard = {report.queue for report in reports}
+    return all(staying[queue] >= count if count else queue in heard for queue, count in expected.items())
+
+
+def busiest(keys: Counter[str]) -> KeyShare | None:
+    """Returns the most frequent of these keys. The empty key stands for events that have none."""
+    return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
+
+
+def stranger(reports: Sequence[WorkerReport], project: Collection[str]) -> WorkerReport | None:
+    """Returns the report of a consumer that belongs to another project, if there is one."""
+    others = (report for report in reports if report.project and project)
+    return next((report for report in others if set(project).isdisjoint(report.project)), None)
+
+
+def time_to_clear(ready: int, reports: Sequence[WorkerReport]) -> float | None:
+    """Estimates the seconds until the backlog is drained if no new events arrive, or returns None if that is unknown.
+    ``ready`` is the number of events in the broker's queue."""
+    events = backlog(ready, reports)
+    if events == 0:
+        return 0.0
+    mean, slots = pooled([report for report in reports if not report.stopping])
+    if mean is None:
+        return None
+    seconds = events * mean / slots
+    if events > slots and any(report.busiest and not report.limited for report in reports):
+        # The events of an ordering key run one at a time, so a few keys leave most slots idle.
+        used = max(1, sum(len(report.running) for report in reports), mean * sum(report.rate for report in reports))
+        seconds = max(seconds, events * mean / used)
+    for limits in (report.limited for report in reports):
+        if limits is not None:
+            together = events if limits.most is None else limits.most
+            seconds = max(seconds, together * max(limits.interval, mean / limits.at_once if limits.at_once else 0.0))
+    return seconds
+
+
+def backlog(ready: int, reports: Sequence[WorkerReport]) -> int:
+    """Returns the number of waiting events: ready in the broker, prefetched but unstarted, or postponed by limits."""
+    return ready + put_off(reports) + sum(max(0, report.in_hand - report.slots) for report in reports)
+
+
+def put_off(reports: Sequence[WorkerReport]) -> int:
+    """Returns the number of events that the queue's limits have postponed."""
+    return sum(report.limited.put_off for report in reports if report.limited)
+
+
+def pooled(reports: Sequence[WorkerReport]) -> tuple[float | None, int]:
+    """Returns an event's mean run time over all consumers, and their total number of slots. A consumer that has not
+    finished an event yet is assumed to be as fast as the others."""
+    known = [report for report in reports if report.mean is not None]
+    slots = sum(report.slots for report in reports)
+    per_second = sum(report.slots / max(report.mean or 0.0, 1e-6) for report in known)
+    return (sum(report.slots for report in known) / per_second if known else None), slots

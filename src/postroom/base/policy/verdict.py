@@ -1,0 +1,262 @@
+"""Decides whether a failed event is acknowledged, retried or buried, and which error a request's caller gets."""
+
+import math
+from enum import StrEnum
+
+from msgspec import Struct
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import Reply, of_error
+
+from .retry import NEWER_CODE_TIMEOUT, backoff, newer_code_delay
+
+IN_PLACE_TIMEOUT = 600.0  # seconds for which an ordered event may be retried while later ones wait
+BURIAL_BACKOFF = (5.0, 600.0)  # the least and the most seconds for which a postponed burial waits
+MAX_TRACEBACK_LENGTH = 4096  # characters in the headers of a retried event; a dead letter keeps more
+
+
+class Ack(Struct, frozen=True):
+    """The verdict to acknowledge the event, which removes it from its queue."""
+
+
+class Reschedule(Struct, frozen=True):
+    """The verdict to replace the event by a copy with these headers, due in ``delay`` seconds."""
+
+    headers: Headers
+    delay: float
+
+
+class Bury(Struct, frozen=True):
+    """The verdict to make the event a dead letter with these headers."""
+
+    headers: Headers
+
+
+Verdict = Ack | Reschedule | Bury
+
+
+class Limits(Struct, frozen=True):
+    """A queue's retry options: see ``Queue``. ``in_place`` is true for an ordered event, which is retried without
+    leaving its position, while later events of its key wait."""
+
+    max_attempts: int
+    backoff: float
+    max_crashes: int
+    in_place: bool = False
+
+
+class Moment(Struct, frozen=True):
+    """The time (in seconds since the epoch), host and random number (``chance``, in [0, 1)) for a verdict."""
+
+    now: float
+    host: str
+    chance: float
+
+
+class FailureKind(StrEnum):
+    """Why an event was not consumed, and what follows::
+
+        kind         cause                                counts as an attempt   the event is
+        FAILED       the worker raised an exception       yes                    retried with backoff, then buried
+        RETRY        the worker raised Retry              with max_attempts      retried after the given delay
+        BURY         the worker raised Bury               yes                    buried
+        UNDECODABLE  the payload cannot be decoded        no                     buried
+        NEWER        a newer payload, or NeedsNewerCode   no                     retried for a day, then buried
+        DROP         Drop, or a rule with drop=True       no                     acknowledged
+        REPUBLISHED  the worker published its own retry   no                     acknowledged
+        CANCELLED    it was cancelled while it ran        no                     acknowledged
+        EXPIRED      its deadline passed before it ran    no                     acknowledged
+
+    A request is retried or buried only after RETRY or BURY. Otherwise it is acknowledged, and the error is its reply.
+    The capitalised value of a kind appears as the name of an error in replies and in ``StepFailed``.
+    """
+
+    FAILED = "failed"
+    RETRY = "retry"
+    BURY = "bury"
+    UNDECODABLE = "undecodable"
+    NEWER = "newer"
+    DROP = "drop"
+    REPUBLISHED = "republished"
+    CANCELLED = "cancelled"
+    EXPIRED = "expired"
+
+    @property
+    def discards(self) -> bool:
+        """Whether the event is acknowledged without a result and without a dead letter."""
+        return self in (FailureKind.DROP, FailureKind.REPUBLISHED, FailureKind.CANCELLED, FailureKind.EXPIRED)
+
+
+class FailedAttempt(Struct):
+    """An attempt that did not consume its event. ``after`` is the delay that ``Retry`` asked for, in seconds.
+
+    ``max_attempts`` and ``backoff``: those of the signal, or of the worker's rule for this exception, if it has one.
+    ``checkpointed``: the attempt has stored progress, so earlier failures no longer count.
+    """
+
+    kind: FailureKind
+    error: str
+    traceback: str
+    after: float
+    seconds: float
+    max_attempts: int | None = None
+    backoff: float | None = None
+    checkpointed: bool = False
+
+
+def after_failure(message: Message, failed: FailedAttempt, limits: Limits, moment: Moment) -> Verdict:
+    kind, error, traceback, after = failed.kind, failed.error, failed.traceback, failed.after
+    if failed.checkpointed:
+        message = Message(message.id, b"", h.without_past(message.headers), message.published)
+    headers = message.headers
+    if kind.discards:
+        return Ack()
+    if h.REPLY_TO in headers:
+        if kind not in (FailureKind.RETRY, FailureKind.BURY):
+            return Ack()  # its error is the answer
+        if kind is FailureKind.RETRY and moment.now + after >= (h.moment(headers, h.DEADLINE) or math.inf):
+            return Ack()
+    if kind is FailureKind.RETRY and failed.max_attempts is None:
+        return _again(message, _cleared(h.rescheduled(headers)), after, limits, moment)
+    if kind is FailureKind.UNDECODABLE:
+        return buried(headers, f"its payload does not fit the queue: {error}", "", moment)
+    if kind is FailureKind.NEWER:
+        return _until_newer_code(message, error, limits, moment)
+    attempts = h.number(headers, h.ATTEMPTS) + 1
+    if kind is FailureKind.BURY:
+        return buried(h.rescheduled(headers, attempts=attempts), f"the worker buried it: {error}", traceback, moment)
+    first = h.moment(headers, h.FIRST_FAILED) or moment.now
+    fresh = h.rescheduled(headers, attempts=attempts, first_failed=first, last_error=error)
+    fresh = _cleared(fresh)
+    fresh[h.TRACEBACK] = h.without_middle(traceback, MAX_TRACEBACK_LENGTH)
+    if attempts >= (limits.max_attempts if failed.max_attempts is None else failed.max_attempts):
+        reason = f"all {attempts} attempts failed, the last with {error}" if attempts > 1 else f"it failed: {error}"
+        return buried(fresh, reason, traceback, moment)
+    first_pause = limits.backoff if failed.backoff is None else failed.backoff
+    delay = after if kind is FailureKind.RETRY else backoff(attempts, first_pause, moment.chance)
+    return _again(message, fresh, delay, limits, moment)
+
+
+def why_newer(headers: Headers, known: int | None) -> str:
+    """Returns why only newer code can read an event, or an empty string. ``known`` is the version of its payload that
+    this code has, or None if it lacks the event's job."""
+    if known is None:
+        return f"this worker does not know the job {h.name_of(headers)!r}"
+    # Even if the payload can be decoded, it may have a new field or another meaning.
+    if (version := h.number(headers, h.VERSION, 1)) > known:
+        return f"its payload has version {version}, and this worker knows version {known}"
+    return ""
+
+
+def _until_newer_code(message: Message, error: str, limits: Limits, moment: Moment) -> Verdict:
+    """Postpones an event that needs newer code, without counting an attempt. Buries it after a day."""
+    since = h.moment(message.headers, h.NEWER_SINCE) or moment.now
+    waited = max(0.0, moment.now - since)
+    why = f"waits for newer code: {error}"
+    fresh = _cleared(h.rescheduled(message.headers, last_error=why))
+    fresh.pop(h.TRACEBACK, None)
+    if waited >= NEWER_CODE_TIMEOUT:
+        return buried(fresh, f"no worker with newer code came within a day: {error}", "", moment)
+    fresh[h.NEWER_SINCE] = since
+    if limits.in_place:
+        fresh = _of_same_generation(message, fresh)
+    return Reschedule(fresh, newer_code_delay(waited, moment.chance))
+
+
+def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
+    """Returns the verdict for a retry. An ordered event is retried in place, for at most 10 minutes, and keeps its
+    generation because no copy is made."""
+    if not limits.in_place:
+        return Reschedule(headers, delay)
+    since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD) or moment.now
+    left = since + IN_PLACE_TIMEOUT - moment.now
+    if left <= 0:
+        error = h.text(headers, h.LAST_ERROR)
+        reason = "it was retried in place for 10 minutes, and its followers waited"
+        return buried(headers, f"{reason}: {error}" if error else reason, "", moment)
+    return Reschedule(_of_same_generation(message, {**headers, h.HELD: since}), min(delay, left))
+
+
+def _cleared(headers: Headers) -> Headers:
+    """Removes the headers for a suspect and for needing newer code, which an outcome makes obsolete."""
+    headers.pop(h.SUSPECT, None)
+    headers.pop(h.NEWER_SINCE, None)
+    return headers
+
+
+def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> Verdict:
+    """Returns the verdict for an event that killed its executor. A crash also counts as a failed attempt. ``how``
+    completes the sentence "its executor …", as in "was killed by signal SIGSEGV"."""
+    headers = message.headers
+    attempts = h.number(headers, h.ATTEMPTS) + 1
+    crashes = h.number(headers, h.CRASHES) + 1
+    first = h.moment(headers, h.FIRST_FAILED) or moment.now
+    error = f"its executor {how}"
+    fresh = h.rescheduled(headers, attempts=attempts, crashes=crashes, first_failed=first, last_error=error)
+    fresh = _cleared(fresh)  # from now on its crashes mark it
+    fresh.pop(h.TRACEBACK, None)
+    if crashes >= limits.max_crashes:
+        return buried(fresh, f"it killed {crashes} executors; the last {how}", "", moment)
+    if attempts >= limits.max_attempts:
+        reason = f"all {attempts} attempts failed; in the last {error}" if attempts > 1 else error
+        return buried(fresh, reason, "", moment)
+    return _again(message, fresh, backoff(attempts, limits.backoff, moment.chance), limits, moment)
+
+
+def _of_same_generation(message: Message, headers: Headers) -> Headers:
+    if h.GENERATION in message.headers:
+        headers[h.GENERATION] = message.headers[h.GENERATION]
+    else:
+        headers.pop(h.GENERATION, None)
+    return headers
+
+
+def too_large(message: Message, most: int, moment: Moment) -> Verdict:
+    """Returns the verdict for a body of more than ``most`` bytes."""
+    size = len(message.body)
+    return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {most}", "", moment)
+
+
+def suspected(message: Message, delay: float = 0.0) -> Reschedule:
+    """Returns the verdict that marks an event as a suspect, so that it runs in isolation. No attempt is counted."""
+    return Reschedule(h.rescheduled(message.headers, suspect=True), delay)
+
+
+def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bury:
+    """Returns the verdict that buries an event, with the reason, traceback, time and host in its headers."""
+    kept = h.unasked(headers)
+    return Bury(h.rescheduled(kept, died=moment.now, reason=reason, traceback=traceback, host=moment.host))
+
+
+def burial_postponed(burial: Bury, now: float) -> Reschedule:
+    """Returns the verdict for an event whose burial could not be recorded. It waits for as long as it has waited so
+    far, within ``BURIAL_BACKOFF``."""
+    waited = now - (h.moment(burial.headers, h.DIED) or now)
+    least, most = BURIAL_BACKOFF
+    return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(least, waited), most))
+
+
+def burial_resumed(headers: Headers) -> Bury:
+    """Returns the verdict for an event that has returned after ``burial_postponed``."""
+    return Bury({name: value for name, value in headers.items() if name != h.BURYING})
+
+
+# Requests
+
+
+def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply | None:
+    """Returns the error reply for a failed request, or None if it will be retried or its caller has given up."""
+    if isinstance(verdict, Reschedule) or kind is FailureKind.EXPIRED:
+        return None
+    if kind is FailureKind.FAILED:
+        name, _, text = error.partition(": ")
+        return of_error(name, text)
+    if kind in (FailureKind.UNDECODABLE, FailureKind.NEWER):
+        return of_error("BadBody", error)
+    return of_error(kind.capitalize(), error)
+
+
+def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
+    """Returns the error reply for a request that is buried without an outcome, or None if it is not buried."""
+    return of_error(name, h.text(verdict.headers, h.REASON)) if isinstance(verdict, Bury) else None

@@ -1,0 +1,257 @@
+"""The settings, their defaults, and how their values are validated. ``runtime.configuration`` collects the values."""
+
+import os
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.errors import SettingsError
+
+from .pasted import bare_url, unquoted, with_escaped_login
+from .url import masked, masked_url
+
+DEFAULT_BROKER = "sqlite:///postroom.db"
+TEST_BROKER: Final = "memory://postroom-testing"
+"""The queues of a test, which exist only in the memory of its process."""
+DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
+DJANGO = "django"
+"""The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
+CELERY_PREFIX: Final = "celery."
+"""Begins the names of the queues that stand for Celery's."""
+WORKERS = "workers"
+RELAY = "relay"
+LIVE = "live"
+"""The names of the built-in programs of ``postroom run``."""
+HISTORY_OFF: Final = "off"
+MIN_HISTORY_SIZE: Final = 10_000_000
+RELEASE_VARIABLES: Final = (
+    "SENTRY_RELEASE",
+    "HEROKU_BUILD_COMMIT",
+    "HEROKU_SLUG_COMMIT",
+    "RENDER_GIT_COMMIT",
+    "RAILWAY_GIT_COMMIT_SHA",
+    "KAMAL_VERSION",
+    "DD_VERSION",
+    "K_REVISION",
+)
+"""The environment variables in which platforms name the release. The first one is the default of ``release``."""
+
+
+class HistoryOptions(Struct, frozen=True):
+    """The settings ``history``, ``history_days`` and ``history_size``, with their defaults."""
+
+    url: str | None = None
+    days: float = 7.0
+    size: int = 1_000_000_000
+
+    def __repr__(self) -> str:
+        return f"HistoryOptions(url={self.url and masked(self.url)!r}, days={self.days}, size={self.size})"
+
+
+class Settings(Struct):
+    """The settings of a process. Paths are absolute, and ``sources`` says where each setting came from.
+
+    ``database`` is the original value of ``broker``, if that names a database of the framework. ``for_tests`` means
+    that this database has been renamed, as a test runner does. It does not prove that tests are running.
+    """
+
+    broker: str = DEFAULT_BROKER
+    database: str | None = None
+    for_tests: bool = False
+    namespace: str | None = None
+    secrets: str | None = None
+    app: str | None = None
+    publish_timeout: float = 5.0
+    management: str | None = None
+    outbox: str | None = None
+    programs: dict[str, list[str]] = {}
+    live_secret: str | None = None
+    live_url: str = "/live/"
+    live_origins: list[str] = []
+    live_audiences: str | None = None
+    live_queues: str | None = None
+    alerts: str | None = None
+    dashboard_url: str | None = None
+    celery: str | None = None
+    release: str | None = None
+    history: str | None = None
+    history_days: float | None = None
+    history_size: int | None = None
+    base_dir: str = ""
+    sources: dict[str, str] = {}
+
+    @property
+    def history_options(self) -> HistoryOptions:
+        default = HistoryOptions()
+        return HistoryOptions(self.history, self.history_days or default.days, self.history_size or default.size)
+
+    @property
+    def live_port(self) -> int:
+        """The default port of ``postroom live``: the one in ``live_url``, or 8001."""
+        host, colon, rest = self.live_url.partition(":")
+        port = rest.partition("/")[0]
+        return int(port) if colon and not host and port.isdigit() else 8001
+
+    def shown(self, name: str) -> str:
+        """Returns a setting as text that contains no password."""
+        value = getattr(self, name)
+        if value is not None and name in ("live_secret", "alerts"):
+            return "***"
+        return masked_url(value) if value and name in ("broker", "management") else masked(str(value))
+
+    def __repr__(self) -> str:
+        shown = (f"{name}={self.shown(name)}" for name in self.__struct_fields__ if name != "sources")
+        return f"Settings({', '.join(shown)}, sources={self.sources})"
+
+
+SETTINGS = tuple(
+    name for name in Settings.__struct_fields__ if name not in ("database", "for_tests", "base_dir", "sources")
+)
+"""The names of the settings that the application, environment variables and flags can set."""
+
+MIN_SECRET_LENGTH = 32
+
+
+def names_database(broker: str) -> bool:
+    """Returns whether the setting ``broker`` is ``database`` or ``database:NAME``, and not a URL."""
+    return unquoted(broker).partition(":")[0] == "database"
+
+
+def _secret(value: object, source: str) -> str:
+    if not isinstance(value, str) or len(value) < MIN_SECRET_LENGTH:
+        raise SettingsError(
+            f"live_secret from {source} must be a text of {MIN_SECRET_LENGTH} characters or more that nobody can"
+            " guess: python -c 'import secrets; print(secrets.token_urlsafe(32))' prints one"
+        )
+    return value
+
+
+def _origins(value: object, source: str) -> list[str]:
+    origins = value.split() if isinstance(value, str) else value
+    if not isinstance(origins, list | tuple) or not all(
+        isinstance(each, str) and each.startswith(("http://", "https://")) and each.count("/") == 2
+        for each in origins
+    ):
+        raise SettingsError(
+            f'live_origins from {source} must be a list such as ["https://example.com"], not {masked(repr(value))}'
+        )
+    return list(origins)
+
+
+def _alerts(value: object, source: str) -> str:
+    url = with_escaped_login(bare_url(str(value)))
+    found = re.fullmatch(r"(http|smtp)s?://(?:[^/?#]*@)?(?:\[[\w:.%]+\]|[\w.-]+)(?::\d{0,5})?([/?#].*)?", url)
+    kind, path = (found[1], found[2] or "") if found else ("", "")
+    if not url.isprintable() or not ((kind == "http" and " " not in path) or (kind == "smtp" and "@" in path)):
+        raise SettingsError(  # it is a secret, so it is not quoted
+            f"alerts from {source} must be a webhook (https://…), or a mail server with an address, such as"
+            " smtp://localhost/ops@example.com"
+        )
+    if url.startswith("smtp:") and (option := re.search(r"(?i)[?&](\w*(?:ssl|tls)|secure)=(?!false|0)", path)):
+        raise SettingsError(
+            f"alerts from {source} has the unknown option {option[1]!r}: remove it, and write smtps:// to require TLS"
+        )
+    return url
+
+
+def _management(value: object, source: str) -> str:
+    return re.sub(r"/#/[^@]*\Z", "", bare_url(str(value)))  # a browser's address bar also has the page
+
+
+def _outbox(value: object, source: str) -> str:
+    if re.search(r"[/@=]", text := str(value)):
+        raise SettingsError(
+            f"outbox from {source} is {masked_url(bare_url(text))!r}: write module:function, which opens a connection"
+            " to that database"
+        )
+    return text
+
+
+def _dashboard_url(value: object, source: str) -> str:
+    url = bare_url(str(value))
+    scheme, _, rest = url.partition("://")
+    is_plain = url.isprintable() and set(url).isdisjoint(" ?#") and masked(url) == url  # every alert contains it
+    if scheme not in ("http", "https") or not rest.partition("/")[0] or not is_plain:
+        raise SettingsError(
+            f"dashboard_url from {source} must be the address of the dashboard's first page without a login, such as"
+            f" https://example.com/queues/, not {masked(url)!r:.80}"
+        )
+    return url
+
+
+def _release(value: object, source: str) -> str:
+    text = "".join(character if character.isprintable() else "?" for character in str(value).strip())
+    is_commit = len(text) == 40 and set(text) <= set("0123456789abcdef")
+    return text[: 12 if is_commit else 100]
+
+
+def _history(value: object, source: str) -> str:
+    if value is False or str(value).lower() == HISTORY_OFF:
+        return HISTORY_OFF
+    text = str(value)
+    if not text.startswith(("sqlite:///", "postgresql://", "postgres://")):
+        raise SettingsError(
+            f'history from {source} is {masked_url(text)!r}: give "off", or a URL such as sqlite:///history.db or'
+            " postgresql://user@host/database"
+        )
+    return text
+
+
+def _history_days(value: object, source: str) -> float:
+    with suppress(ValueError):
+        if 0 < (days := float(str(value))) <= 3650:
+            return days
+    raise SettingsError(f"history_days from {source} is {value!r}: give a number above 0 and up to 3650")
+
+
+def _history_size(value: object, source: str) -> int:
+    text = str(value).upper().strip()
+    unit = {"MB": 10**6, "GB": 10**9}.get(text[-2:], 1)
+    with suppress(ValueError):
+        if MIN_HISTORY_SIZE <= (size := float(text if unit == 1 else text[:-2]) * unit) < 2**60:
+            return int(size)
+    raise SettingsError(
+        f'history_size from {source} is {value!r}: give at least 10 MB, in bytes or as in "500MB" or "2GB". To keep'
+        ' no history, set history to "off"'
+    )
+
+
+def _programs(value: object, source: str) -> dict[str, list[str]]:
+    import shlex
+
+    if not isinstance(value, Mapping):
+        raise SettingsError(f'programs from {source} must be a dict such as {{"web": "python manage.py runserver"}}')
+    programs: dict[str, list[str]] = {}
+    for name, command in value.items():
+        if isinstance(command, str):
+            words = shlex.split(command)
+        elif isinstance(command, list | tuple) and all(isinstance(word, str | os.PathLike) for word in command):
+            words = [os.fspath(word) for word in command]
+        else:
+            words = []
+        if not words or not str(name).isidentifier() or name in (RELAY, LIVE):
+            raise SettingsError(
+                f"programs from {source} has {name!r}: {masked(repr(command))}; a name is a word other than "
+                f"{RELAY!r} and {LIVE!r}, and a command begins with a program"
+            )
+        programs[str(name)] = words
+    return programs
+
+
+PARSERS: Final[dict[str, Callable[[object, str], Any]]] = {
+    "programs": _programs,
+    "live_secret": _secret,
+    "live_origins": _origins,
+    "alerts": _alerts,
+    "management": _management,
+    "outbox": _outbox,
+    "release": _release,
+    "history": _history,
+    "history_days": _history_days,
+    "history_size": _history_size,
+    "dashboard_url": _dashboard_url,
+}
+"""The functions that validate and convert a setting, given its value and source. All other settings are strings."""

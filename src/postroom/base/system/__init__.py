@@ -1,0 +1,1 @@
+"""What Postroom needs from Python and the operating system: threads, processes, disks and annotations."""

@@ -1,0 +1,1 @@
+"""Functions that escape, match and suggest text."""

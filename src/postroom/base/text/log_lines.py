@@ -1,0 +1,56 @@
+"""Formats the log lines of long-running commands."""
+
+import logging
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from msgspec import Struct
+
+from .printable import json_line, safe_record
+
+
+class LogStyle(Struct, frozen=True, array_like=True):
+    """The format of a log: one JSON object per line, or text whose time has the ``strftime`` format ``clock``."""
+
+    as_json: bool = False
+    clock: str = "%Y-%m-%d %H:%M:%S"
+
+
+class Lines(logging.Formatter):
+    """Formats a record as ``12:00:01 warning invites 01J… attempt 2 failed …``, or as JSON. ``describe`` returns a
+    record's text and its extra JSON fields. ``local`` converts a timestamp to local time. The further lines of a
+    message and its traceback are indented."""
+
+    def __init__(
+        self,
+        style: LogStyle,
+        describe: Callable[[logging.LogRecord], tuple[str, dict[str, Any]]],
+        local: Callable[[float], datetime] = datetime.fromtimestamp,
+    ) -> None:
+        super().__init__()
+        self._look = style
+        self._describe = describe
+        self._local = local
+
+    def format(self, record: logging.LogRecord) -> str:
+        text, fields = self._describe(record)
+        exception = self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
+        stack = record.stack_info or ""
+        level = record.levelname.lower()
+        if self._look.as_json:
+            more = {name: told for name, told in (("exception", exception), ("stack", stack)) if told}
+            return json_line({"time": round(record.created, 3), "level": level, "message": text, **fields, **more})
+        time = self._local(record.created).strftime(self._look.clock)
+        return safe_record("\n".join(filter(None, (f"{time} {level} {text}", exception, stack))))
+
+
+class Escaping(logging.Formatter):
+    """Escapes and indents what another formatter returns, so that a user's text cannot forge a record."""
+
+    def __init__(self, formatter: logging.Formatter) -> None:
+        super().__init__()
+        self._formatter = formatter
+
+    def format(self, record: logging.LogRecord) -> str:
+        return safe_record(self._formatter.format(record))

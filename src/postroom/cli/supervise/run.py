@@ -1,0 +1,90 @@
+"""``postroom run``: decides which programs to start, and reloads them when code is saved."""
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Callable
+from importlib.util import cache_from_source, find_spec
+from pathlib import Path
+
+from postroom.base.settings import LIVE, RELAY, WORKERS
+from postroom.base.system.child_processes import python
+from postroom.base.text.printable import show
+from postroom.errors import DeclarationError, PostroomError
+
+from .ask_application import Application, ask
+from .output import Output
+from .supervisor import Program, Supervisor
+
+
+async def run(app: str, grace: float, pool: list[str], reload: bool, as_json: bool) -> None:
+    """Runs the application's workers and programs until a signal stops them. ``pool`` are the flags that size
+    the consumer.
+
+    If the application cannot run, raises DeclarationError; with ``reload`` it waits until the code is fixed.
+    """
+    if reload and find_spec("watchfiles") is None:
+        raise PostroomError("--reload needs watchfiles: pip install 'postroom[reload]'")
+    application = await ask(app)
+    while application.mistake:
+        if not reload:
+            raise DeclarationError(application.mistake)
+        application = await _ask_after_save(app, application)
+    programs = _programs(app, application, grace, pool, as_json)
+    supervisor = Supervisor(programs, grace, Output([program.name for program in programs], as_json))
+    if not reload:
+        return await supervisor.run()
+    watching = asyncio.ensure_future(_watch(application.folders, supervisor.reload))
+    await asyncio.sleep(0)  # so that watching begins before a program reads the code
+    try:
+        return await supervisor.run()
+    finally:
+        watching.cancel()
+
+
+def _programs(app: str, application: Application, grace: float, pool: list[str], as_json: bool) -> list[Program]:
+    json = ["--json"] if as_json else []
+    programs = []
+    if application.workers:
+        words = ["-m", "postroom", "process_queue", "--all", "--each", "--app", app, "--grace", f"{grace:g}"]
+        programs.append(Program(WORKERS, python(*words, *pool, *json), reloads=True))
+    if application.outbox:  # the relay needs only the settings, so it is not reloaded
+        programs.append(Program(RELAY, python("-m", "postroom", "relay", "--app", app, *json)))
+    if application.live:  # nor is the live server
+        programs.append(Program(LIVE, python("-m", "postroom", "live", "--app", app, *json)))
+    for name, command in application.programs.items():
+        if command[0] == "python":  # use this interpreter, not the first one in PATH
+            # -P is only for our own modules. A script must be able to import the modules next to it.
+            command = [*(word for word in python() if word != "-P"), *command[1:]]
+        programs.append(Program(name, command))
+    return programs
+
+
+async def _ask_after_save(app: str, before: Application) -> Application:
+    """Prints the error, waits until a file is saved, and asks the application again."""
+    show(f"{before.mistake}\nwaiting for a file to be saved", file=sys.stderr, flush=True)
+    saved = asyncio.Event()
+    watching = asyncio.ensure_future(_watch(before.folders, saved.set))
+    await asyncio.sleep(0)  # so that watching begins
+    application = await ask(app)  # the file may have been saved before that
+    if application.mistake == before.mistake:
+        await saved.wait()
+        application = await ask(app)
+    watching.cancel()
+    return application
+
+
+async def _watch(folders: list[str], changed: Callable[[], None]) -> None:
+    """Calls ``changed`` when Python files below the folders were saved, created or deleted. Changes within 50 ms
+    cause one call."""
+    import watchfiles
+
+    async for changes in watchfiles.awatch(
+        *folders, watch_filter=watchfiles.PythonFilter(), debounce=200, step=50, recursive=True
+    ):
+        for _, path in changes:
+            # Python compares only size and second of a source with its compiled file. So it would miss a second save
+            # within one second.
+            with contextlib.suppress(OSError):
+                Path(cache_from_source(path)).unlink()
+        changed()

@@ -1,0 +1,143 @@
+"""Restarts programs that exit, and stops all of them together."""
+
+import asyncio
+import contextlib
+import os
+import random
+import signal
+import subprocess
+import time
+from typing import Final
+
+from msgspec import Struct
+
+from postroom.base.policy.blame import signal_name
+from postroom.base.policy.retry import HEALTHY_AFTER, restart_delay
+
+from .orphan_guard import guard
+from .output import MAX_LINE_LENGTH, Output
+
+KILL_AFTER: Final = 5.0  # seconds after the grace, in which a consumer closes its connection
+CRASH_LOOP: Final = 5  # this many early exits in a row are reported as a crash loop
+
+
+class Program(Struct, frozen=True):
+    """A program to supervise. ``reloads`` is true if it reloads its code on SIGHUP."""
+
+    name: str
+    command: list[str]
+    reloads: bool = False
+
+
+class Supervisor:
+    """Keeps programs running. At shutdown they get ``grace`` plus ``KILL_AFTER`` seconds before they are killed."""
+
+    def __init__(self, programs: list[Program], grace: float, output: Output) -> None:
+        self._programs = programs
+        self._grace = grace
+        self._output = output
+        self._running: dict[str, asyncio.subprocess.Process] = {}
+        self._stopping = False
+        self._wake_up = asyncio.Event()  # ends the backoff before a restart
+
+    async def run(self) -> None:
+        """Runs all programs until a signal stops them."""
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            loop.add_signal_handler(number, self._ask_to_stop)
+        loop.add_signal_handler(signal.SIGQUIT, self._stop_at_once)
+        await asyncio.gather(*(self._keep_running(program) for program in self._programs))
+
+    def reload(self) -> None:
+        """Sends SIGHUP to the programs that can reload, and starts those that are waiting for a restart."""
+        for program in self._programs:
+            process = self._running.get(program.name)
+            if program.reloads and process is not None:
+                process.send_signal(signal.SIGHUP)
+        self._wake_up.set()
+        self._wake_up.clear()
+
+    def _ask_to_stop(self) -> None:
+        if self._stopping:
+            self._stop_at_once()
+        self._stopping = True
+        self._wake_up.set()
+        for process in self._running.values():
+            with contextlib.suppress(ProcessLookupError):
+                process.terminate()
+        asyncio.get_running_loop().call_later(self._grace + KILL_AFTER, self._stop_at_once)
+
+    def _stop_at_once(self) -> None:
+        self._stopping = True
+        self._wake_up.set()
+        for process in self._running.values():
+            _kill_group(process.pid)
+
+    async def _keep_running(self, program: Program) -> None:
+        failures = 0
+        while not self._stopping:
+            started = time.monotonic()
+            how = await self._run_once(program)
+            if self._stopping:
+                return
+            lasted = time.monotonic() - started
+            failures = failures + 1 if lasted < HEALTHY_AFTER else 1
+            delay = restart_delay(failures - 1, random.random())
+            text = f"{how} after {lasted:.1f} s; it is started again in {delay:.1f} s"
+            if failures % CRASH_LOOP == 0:
+                text += (
+                    f"\nit has not lasted {HEALTHY_AFTER:.0f} s in {failures} attempts; what it printed says why."
+                    f" Its command is {' '.join(program.command)}"
+                )
+            for line in text.splitlines():
+                self._output.line(program.name, line.encode())
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._wake_up.wait(), delay)
+
+    async def _run_once(self, program: Program) -> str:
+        """Runs a program once. Returns how it ended."""
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *program.command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env={**os.environ, "PYTHONUNBUFFERED": "1"},
+                start_new_session=True,
+                limit=MAX_LINE_LENGTH,
+            )
+        except OSError as error:
+            return f"cannot be started ({error})"
+        guarding = guard(process.pid, self._grace + KILL_AFTER)
+        self._running[program.name] = process
+        if self._stopping:  # the shutdown began while it was starting, so it has done no work yet
+            _kill_group(process.pid)
+        pumping = asyncio.ensure_future(self._forward_output(program, process))
+        await process.wait()
+        _kill_group(process.pid)  # processes that it left
+        guarding.communicate(b"\n")
+        del self._running[program.name]
+        await asyncio.wait([pumping], timeout=1.0)  # a process that left the group may keep the pipe open
+        pumping.cancel()
+        status = process.returncode or 0
+        return f"ended with status {status}" if status >= 0 else f"was killed by {signal_name(-status)}"
+
+    async def _forward_output(self, program: Program, process: asyncio.subprocess.Process) -> None:
+        reader = process.stdout
+        assert reader is not None
+        while True:
+            try:
+                line = await reader.readuntil(b"\n")
+            except asyncio.LimitOverrunError as error:
+                line = await reader.readexactly(error.consumed)
+            except asyncio.IncompleteReadError as error:
+                if error.partial:
+                    self._output.line(program.name, error.partial.rstrip(b"\r\n"))
+                return
+            self._output.line(program.name, line.rstrip(b"\r\n"))
+
+
+def _kill_group(pid: int) -> None:
+    # macOS answers EPERM if the last process of the group is not reaped yet.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)

@@ -1,0 +1,213 @@
+"""What the checks make of the figures: burst, steady, stuck, just started, silent, deaf, nobody."""
+
+from typing import Any
+
+import pytest
+
+from postroom.base.policy import checks
+from postroom.base.policy.checks import Bounds, CheckState, Level, Seen
+from postroom.base.policy.failures import Failure, FailureReport
+from postroom.base.policy.report import Running, WorkerReport
+
+
+def told(**other: Any) -> WorkerReport:
+    """A consumer that has worked for an hour, an event in 0.1 s, the last a second ago, on what came 10 s ago."""
+    usual: dict[str, Any] = {
+        "consumer": "c",
+        "queue": "q",
+        "up": 3600.0,
+        "slots": 1,
+        "mean": 0.1,
+        "rate": 10.0,
+        "done": 1000,
+        "in_hand": 1,
+        "quiet": 1.0,
+        "emptied": 10.0,
+    }
+    return WorkerReport(**{**usual, **other})
+
+
+def seen(ready: int = 0, *reports: WorkerReport, **other: Any) -> Seen:
+    usual: dict[str, Any] = {"consumers": len(reports), "dead": 0, "paused": False}
+    return Seen(ready=ready, reports=reports, **{**usual, **other})
+
+
+def runs(seconds: float, limit: float | None) -> Running:
+    return Running("01J", seconds, limit, 4711)
+
+
+STOPPING = (told(stopping=True),)
+LONG_AGO = {"emptied": 301.0}
+FAILING = {"failures": FailureReport(9.0, [Failure(event, 5.0, 1, "ValueError") for event in "abc"])}
+NEW: dict[str, Any] = {"up": 2.0, "mean": None, "quiet": None, "emptied": None, "done": 0}
+
+
+@pytest.mark.parametrize(
+    ("figures", "level", "state"),
+    [
+        pytest.param(seen(0, told()), Level.OK, CheckState.FINE, id="empty"),
+        pytest.param(seen(0), Level.OK, CheckState.FINE, id="empty and nobody there: the other check tells"),
+        pytest.param(seen(1200, told()), Level.OK, CheckState.FINE, id="a burst, just bearable"),
+        pytest.param(seen(1210, told()), Level.WARNING, CheckState.BACKLOG_BURST, id="a burst"),
+        pytest.param(seen(2410, told()), Level.CRITICAL, CheckState.BACKLOG_BURST, id="a large burst"),
+        pytest.param(seen(290, told(**LONG_AGO)), Level.OK, CheckState.FINE, id="steady, bearable"),
+        pytest.param(seen(310, told(**LONG_AGO)), Level.WARNING, CheckState.BACKLOG_STEADY, id="steady"),
+        pytest.param(
+            seen(610, told(**LONG_AGO)), Level.CRITICAL, CheckState.BACKLOG_STEADY, id="steady, and too long"
+        ),
+        pytest.param(seen(310, told(emptied=None)), Level.WARNING, CheckState.BACKLOG_STEADY, id="never empty"),
+        pytest.param(
+            seen(310, told(emptied=None, up=60.0)), Level.OK, CheckState.FINE, id="not empty since its start"
+        ),
+        pytest.param(seen(310, told(**LONG_AGO), told()), Level.OK, CheckState.FINE, id="one of two saw it empty"),
+        pytest.param(seen(610, told(slots=4, **LONG_AGO)), Level.OK, CheckState.FINE, id="four side by side"),
+        pytest.param(
+            seen(0, told(in_hand=611, **LONG_AGO)), Level.CRITICAL, CheckState.BACKLOG_STEADY, id="all in hand"
+        ),
+        pytest.param(
+            seen(0, told(in_hand=1, quiet=900.0)), Level.OK, CheckState.FINE, id="a long job, nothing behind"
+        ),
+        pytest.param(seen(1, told(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"),
+        pytest.param(seen(1, told(quiet=179.0, **LONG_AGO)), Level.OK, CheckState.FINE, id="not yet stuck"),
+        pytest.param(seen(1, told(quiet=3500.0, emptied=3.0)), Level.OK, CheckState.FINE, id="idle until now"),
+        pytest.param(
+            seen(1, told(quiet=181.0, **LONG_AGO), told(quiet=2.0, **LONG_AGO)),
+            Level.OK,
+            CheckState.FINE,
+            id="one moves",
+        ),
+        pytest.param(
+            seen(1, told(quiet=400.0, mean=200.0, **LONG_AGO)),
+            Level.CRITICAL,
+            CheckState.BACKLOG_STEADY,
+            id="events of minutes: slow, not stuck",
+        ),
+        pytest.param(
+            seen(9, told(up=181.0, mean=None, quiet=None, emptied=None)),
+            Level.CRITICAL,
+            CheckState.STUCK,
+            id="never moved",
+        ),
+        pytest.param(seen(0, told(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"),
+        pytest.param(seen(100_000, told(**NEW)), Level.OK, CheckState.STARTING, id="just started"),
+        pytest.param(seen(1210, told(**NEW), told()), Level.OK, CheckState.FINE, id="one just started, to help"),
+        pytest.param(seen(1, consumers=1), Level.UNKNOWN, CheckState.NO_ANSWER, id="no answer"),
+        pytest.param(seen(1, told(), consumers=2), Level.UNKNOWN, CheckState.NO_ANSWER, id="half an answer"),
+        pytest.param(
+            seen(1, told(**NEW), consumers=2), Level.UNKNOWN, CheckState.NO_ANSWER, id="only the new one answers"
+        ),
+        pytest.param(
+            seen(9999, told(), consumers=2), Level.CRITICAL, CheckState.BACKLOG_BURST, id="half an answer, bad enough"
+        ),
+        pytest.param(seen(1), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
+        pytest.param(seen(1, paused=True), Level.WARNING, CheckState.PAUSED, id="paused"),
+        pytest.param(seen(0, paused=True), Level.OK, CheckState.PAUSED, id="paused, and nothing waits"),
+    ],
+)
+def test_waiting(figures: Seen, level: Level, state: CheckState) -> None:
+    judgement = checks.waiting(figures, Bounds())
+    assert (judgement.level, judgement.state) == (level, state)
+
+
+@pytest.mark.parametrize(
+    ("figures", "level", "state"),
+    [
+        pytest.param(seen(0, told(quiet=9000.0, emptied=0.5)), Level.OK, CheckState.FINE, id="idle, nothing waits"),
+        pytest.param(seen(500, told()), Level.OK, CheckState.FINE, id="at work"),
+        pytest.param(seen(5, told(problem="deaf")), Level.CRITICAL, CheckState.NOT_CONSUMING, id="deaf"),
+        pytest.param(seen(0, consumers=1), Level.CRITICAL, CheckState.NO_ANSWER, id="connected, and does not answer"),
+        pytest.param(seen(0), Level.CRITICAL, CheckState.NO_CONSUMERS, id="nobody there"),
+        pytest.param(seen(1, told(quiet=181.0, **LONG_AGO)), Level.CRITICAL, CheckState.STUCK, id="stuck"),
+        pytest.param(seen(0, told(**FAILING)), Level.CRITICAL, CheckState.FAILING, id="every event fails"),
+        pytest.param(
+            seen(0, told(failures=FailureReport(None, [Failure("a", 5.0, 3, "ValueError")]))),
+            Level.WARNING,
+            CheckState.FAILING,
+            id="its first event fails again and again",
+        ),
+        pytest.param(seen(5, told(quiet=999.0), paused=True), Level.WARNING, CheckState.PAUSED, id="paused"),
+        pytest.param(seen(0, told(), consumers=0), Level.OK, CheckState.STARTING, id="its executor is starting"),
+        pytest.param(
+            seen(5, stopping=STOPPING, consumers=0), Level.WARNING, CheckState.STOPPING, id="the only one stops"
+        ),
+        pytest.param(
+            seen(5, stopping=STOPPING, consumers=1), Level.WARNING, CheckState.STOPPING, id="and is still counted"
+        ),
+        pytest.param(
+            seen(5, told(), stopping=STOPPING, consumers=1), Level.OK, CheckState.FINE, id="one of two stops"
+        ),
+        pytest.param(
+            seen(0, stopping=STOPPING, consumers=2), Level.CRITICAL, CheckState.NO_ANSWER, id="and one is silent"
+        ),
+        pytest.param(
+            seen(0, told(running=[runs(149, 300)])), Level.OK, CheckState.FINE, id="not yet half of its limit"
+        ),
+        pytest.param(
+            seen(0, told(running=[runs(151, 300)])), Level.WARNING, CheckState.LONG_RUNNING, id="half of its limit"
+        ),
+        pytest.param(seen(0, told(running=[runs(3599, None)])), Level.OK, CheckState.FINE, id="no limit: an hour"),
+        pytest.param(
+            seen(0, told(running=[runs(3601, None)])), Level.WARNING, CheckState.LONG_RUNNING, id="over an hour"
+        ),
+        pytest.param(
+            seen(0, told(running=[runs(3601, None)], mean=1800.0)),
+            Level.OK,
+            CheckState.FINE,
+            id="all of them take long",
+        ),
+    ],
+)
+def test_working(figures: Seen, level: Level, state: CheckState) -> None:
+    judgement = checks.working(figures, Bounds())
+    assert (judgement.level, judgement.state) == (level, state)
+
+
+@pytest.mark.parametrize(
+    ("figures", "level", "state"),
+    [
+        (seen(0, consumers=2), Level.OK, CheckState.FINE),
+        (seen(0, consumers=0), Level.CRITICAL, CheckState.NO_CONSUMERS),
+        (seen(0, told(problem="its server is away"), consumers=0), Level.CRITICAL, CheckState.NOT_CONSUMING),
+        (seen(0, consumers=1, paused=True), Level.WARNING, CheckState.PAUSED),
+        (seen(0, consumers=0, paused=True), Level.WARNING, CheckState.PAUSED),
+    ],
+)
+def test_consumers(figures: Seen, level: Level, state: CheckState) -> None:
+    judgement = checks.consumers(figures)
+    assert (judgement.level, judgement.state) == (level, state)
+
+
+def test_dead_letters() -> None:
+    assert checks.letters(seen(dead=1), Bounds()).state is CheckState.DEAD_LETTERS
+    assert checks.letters(seen(dead=1), Bounds(dead=1)).level is Level.OK
+    assert checks.letters(seen(dead=2), Bounds(dead=1)).level is Level.WARNING
+
+
+def test_what_is_not_known_is_worse_than_a_warning() -> None:
+    assert max(Level.UNKNOWN, Level.WARNING, key=checks.SEVERITY.index) is Level.UNKNOWN
+    assert max(Level.UNKNOWN, Level.CRITICAL, key=checks.SEVERITY.index) is Level.CRITICAL
+    assert max(Level.OK, Level.UNKNOWN, key=checks.SEVERITY.index) is Level.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("age", "relays", "level", "state"),
+    [
+        pytest.param(None, 1, Level.OK, CheckState.FINE, id="nothing waits"),
+        pytest.param(29.0, 1, Level.OK, CheckState.FINE, id="not for long"),
+        pytest.param(31.0, 2, Level.WARNING, CheckState.OUTBOX_LATE, id="long"),
+        pytest.param(121.0, 2, Level.CRITICAL, CheckState.OUTBOX_LATE, id="too long"),
+        pytest.param(None, 0, Level.WARNING, CheckState.NO_RELAY, id="nothing waits, for nobody"),
+        pytest.param(29.0, 0, Level.WARNING, CheckState.NO_RELAY, id="not for long, for nobody"),
+        pytest.param(31.0, 0, Level.CRITICAL, CheckState.NO_RELAY, id="long, for nobody"),
+    ],
+)
+def test_an_outbox(age: float | None, relays: int, level: Level, state: CheckState) -> None:
+    judged = checks.outbox(age, relays, (30.0, 120.0))
+    assert (judged.level, judged.state, judged.seconds) == (level, state, age)
+
+
+def test_an_outbox_that_nobody_empties() -> None:
+    assert checks.unrelayed(61.0, 0)
+    assert not checks.unrelayed(61.0, 1)
+    assert not checks.unrelayed(59.0, 0)
+    assert not checks.unrelayed(None, 0)

@@ -1,0 +1,29 @@
+import pytest
+
+from postroom.base.policy.cut_offs import CutOff, repeated
+from postroom.base.policy.report import Running
+from tests.base.policy.test_checks import told
+
+
+def cut(*events: tuple[str, float]) -> list[CutOff]:
+    return [CutOff("q", event, "export", at, 40.0, 8.0, 300.0) for event, at in events]
+
+
+@pytest.mark.parametrize(
+    ("recorded", "times"),
+    [
+        (cut(("a", 990)), 0),
+        (cut(("a", 900), ("a", 990)), 2),
+        (cut(("a", 980), ("b", 985), ("c", 990)), 0),  # one deploy of three consumers
+        (cut(("a", 100), ("b", 500), ("c", 990)), 3),
+    ],
+)
+def test_how_often(recorded: list[CutOff], times: int) -> None:
+    assert len(repeated(recorded, [told(grace=8.0)], 1000)) == times
+
+
+def test_it_ends_with_the_event_or_with_a_longer_grace() -> None:
+    recorded, running = cut(("a", 900), ("a", 990)), [Running("a", 500, None, 1)]
+    assert repeated(recorded, [told(grace=8.0, running=running)], 1500)
+    assert not repeated(recorded, [told(grace=8.0)], 1500)
+    assert not repeated(recorded, [told(grace=300.0, running=running)], 1000)

@@ -1,0 +1,62 @@
+"""When a worker is said to fail with every event."""
+
+from postroom.base.policy.failures import Failures, always_failing, needs_newer_code
+
+
+def _of(now: float, *consumers: Failures) -> list[tuple[str, int]]:
+    return [(each.event, each.attempts) for each in always_failing([its.report(now) for its in consumers])]
+
+
+def test_three_different_events_in_a_row() -> None:
+    consumer = Failures()
+    consumer.consumed(10.0)
+    for now, event in enumerate("abab", 11):
+        consumer.failed(now, event, "ValueError")
+    assert _of(20.0, consumer) == []
+    consumer.failed(15.0, "c", "KeyError")
+    assert _of(20.0, consumer) == [("c", 1), ("b", 2), ("a", 2)]
+    consumer.consumed(21.0)
+    assert _of(22.0, consumer) == []
+
+
+def test_a_single_bad_event_among_good_ones() -> None:
+    consumer = Failures()
+    consumer.consumed(0.0)
+    for now in range(1, 100):
+        consumer.failed(now, "bad", "ValueError")
+    assert _of(100.0, consumer) == []
+
+
+def test_the_first_event_of_a_new_worker() -> None:
+    consumer = Failures()
+    consumer.failed(1.0, "a", "ValueError")
+    consumer.failed(2.0, "a", "ValueError")
+    assert _of(3.0, consumer) == []
+    consumer.failed(3.0, "a", "ValueError")
+    assert _of(4.0, consumer) == [("a", 3)]
+
+
+def test_several_consumers_are_judged_together() -> None:
+    one, other = Failures(), Failures()
+    for now, event in enumerate("abc", 10):
+        (one if event == "b" else other).failed(now, event, "ValueError")
+    assert _of(20.0, one) == []
+    assert _of(20.0, one, other) == [("c", 1), ("b", 1), ("a", 1)]
+    one.consumed(13.0)  # on a machine with the right code
+    assert _of(20.0, one, other) == []
+
+
+def test_a_failure_is_forgotten_after_an_hour() -> None:
+    consumer = Failures()
+    for event in "abc":
+        consumer.failed(0.0, event, "ValueError")
+    assert _of(3599.0, consumer)
+    assert _of(3601.0, consumer) == []
+
+
+def test_events_that_need_newer_code_come_back_or_have_found_it() -> None:
+    new, old = Failures(), Failures()
+    assert not needs_newer_code([old.report(0.0)])
+    old.newer(0.0)
+    assert needs_newer_code([new.report(599.0), old.report(599.0)])
+    assert not needs_newer_code([new.report(601.0), old.report(601.0)])

@@ -1,0 +1,52 @@
+"""What the reports of several consumers say together."""
+
+import pytest
+
+from postroom.base.policy.report import KeyShare, Limited, WorkerReport, backlog, pooled, time_to_clear
+from tests.base.policy.test_checks import NEW, runs, told
+
+
+@pytest.mark.parametrize(
+    ("ready", "reports", "seconds"),
+    [
+        (0, [], 0.0),
+        (10, [told(**NEW)], None),
+        (10, [], None),
+        (10, [told(mean=2.0)], 20.0),
+        (10, [told(mean=2.0)] * 4, 5.0),
+    ],
+)
+def test_time_to_clear(ready: int, reports: list[WorkerReport], seconds: float | None) -> None:
+    assert time_to_clear(ready, reports) == seconds
+
+
+@pytest.mark.parametrize(
+    ("limited", "seconds"),
+    [
+        pytest.param(Limited(0, 0.6, 990, None), 600.0, id="100 a minute"),
+        pytest.param(Limited(1, 0.0, 0, None), 1.0, id="one at a time, on all consumers"),
+        pytest.param(Limited(1, 0.0, 990, 800), 80.0, id="one at a time of a customer with 800"),
+        pytest.param(Limited(0, 1.0, 990, 300), 300.0, id="one a second of each customer"),
+    ],
+)
+def test_limits_decide_how_long_a_queue_takes(limited: Limited, seconds: float) -> None:
+    """Two consumers with one slot each. Events take 0.1 s."""
+    assert time_to_clear(10, [told(limited=limited), told(**NEW)]) == seconds
+
+
+def test_consumers_of_different_speed() -> None:
+    quick, slow, new = told(mean=0.1), told(mean=1.0), told(**NEW)
+    mean, slots = pooled([quick, slow])
+    assert mean is not None
+    assert slots / mean == pytest.approx(11)  # events a second
+    mean, slots = pooled([quick, new])
+    assert (mean, slots) == (0.1, 2)
+    assert pooled([new]) == (None, 1)
+    assert backlog(5, [told(in_hand=3), told(in_hand=0)]) == 7
+
+
+def test_the_events_of_one_ordering_key_cannot_use_several_slots() -> None:
+    ordered = {"slots": 4, "busiest": KeyShare("acme", 1, 1)}
+    assert time_to_clear(400, [told(rate=40.0, **ordered)]) == pytest.approx(10)
+    assert time_to_clear(400, [told(rate=0.0, running=[runs(0.1, None)] * 4, **ordered)]) == pytest.approx(10)
+    assert time_to_clear(400, [told(rate=10.0, running=[runs(0.1, None)], **ordered)]) == pytest.approx(40)

@@ -1,0 +1,271 @@
+"""What becomes of an event after its outcome."""
+
+import pytest
+from msgspec import structs
+
+from postroom.base.policy.verdict import (
+    Ack,
+    Bury,
+    FailedAttempt,
+    FailureKind,
+    Limits,
+    Moment,
+    Reschedule,
+    Verdict,
+    after_crash,
+    after_failure,
+    reply_to_burial,
+    reply_to_failure,
+    suspected,
+    too_large,
+)
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.reply import of_error
+
+LIMITS = Limits(max_attempts=3, backoff=4.0, max_crashes=2)
+NOW = Moment(1000.0, "here", 0.5)
+
+
+def message(**headers: str | float) -> Message:
+    its: Headers = {"tenant": "ada"}
+    its.update({h.PREFIX + name.replace("_", "-"): value for name, value in headers.items()})
+    return Message("id", b"{}", its, 900.0)
+
+
+def after(kind: FailureKind, message: Message, after: float = 0.0, limits: Limits = LIMITS) -> Verdict:
+    return after_failure(message, FailedAttempt(kind, "ValueError: no", "the traceback", after, 0.1), limits, NOW)
+
+
+def test_the_first_failure() -> None:
+    verdict = after(FailureKind.FAILED, message())
+    assert isinstance(verdict, Reschedule)
+    assert verdict.delay == 2.0
+    assert verdict.headers == {
+        "tenant": "ada",
+        h.ATTEMPTS: 1,
+        h.FIRST_FAILED: 1000.0,
+        h.LAST_ERROR: "ValueError: no",
+        h.TRACEBACK: "the traceback",
+        h.GENERATION: 1,
+    }
+
+
+def test_a_retried_event_has_a_short_traceback() -> None:
+    verdict = after_failure(
+        message(), FailedAttempt(FailureKind.FAILED, "no", "begin" + "x" * 5000 + "end", 0.0, 0.1), LIMITS, NOW
+    )
+    assert isinstance(verdict, Reschedule)
+    traceback = h.text(verdict.headers, h.TRACEBACK)
+    assert traceback.startswith("beginx")
+    assert traceback.endswith("xend")
+    assert len(traceback) <= 4096
+
+
+def test_the_second_failure_keeps_the_first_ones_time() -> None:
+    verdict = after(FailureKind.FAILED, message(attempts=1, first_failed=950.0, generation=4))
+    assert isinstance(verdict, Reschedule)
+    assert verdict.delay == 4.0
+    assert verdict.headers[h.FIRST_FAILED] == 950.0
+    assert verdict.headers[h.GENERATION] == 5
+
+
+def test_the_last_failure_buries() -> None:
+    verdict = after(FailureKind.FAILED, message(attempts=2, first_failed=950.0))
+    assert isinstance(verdict, Bury)
+    assert verdict.headers[h.REASON] == "all 3 attempts failed, the last with ValueError: no"
+    assert verdict.headers[h.TRACEBACK] == "the traceback"
+    assert verdict.headers[h.HOST] == "here"
+    assert verdict.headers[h.DIED] == 1000.0
+    assert verdict.headers[h.ATTEMPTS] == 3
+    assert verdict.headers["tenant"] == "ada"
+
+
+@pytest.mark.parametrize("attempts", ["two", True, -1, float("nan"), float("inf"), 2**60, None])
+def test_foreign_nonsense_in_the_headers_counts_as_absent(attempts: object) -> None:
+    nonsense = message()
+    nonsense.headers[h.ATTEMPTS] = attempts  # type: ignore[assignment]
+    nonsense.headers[h.FIRST_FAILED] = attempts  # type: ignore[assignment]
+    verdict = after(FailureKind.FAILED, nonsense)
+    assert isinstance(verdict, Reschedule)
+    assert verdict.headers[h.ATTEMPTS] == 1
+
+
+def test_the_signals() -> None:
+    assert after(FailureKind.DROP, message()) == Ack()
+    snoozed = after(FailureKind.RETRY, message(attempts=2), 7.0)
+    assert isinstance(snoozed, Reschedule)
+    assert snoozed.delay == 7.0
+    assert snoozed.headers[h.ATTEMPTS] == 2
+    buried = after(FailureKind.BURY, message())
+    assert isinstance(buried, Bury)
+    assert buried.headers[h.REASON] == "the worker buried it: ValueError: no"
+    rubbish = after(FailureKind.UNDECODABLE, message())
+    assert isinstance(rubbish, Bury)
+
+
+def test_a_counted_retry_is_a_failure_after_the_pause_that_the_worker_wants() -> None:
+    busy = FailedAttempt(FailureKind.RETRY, "busy", "", 60.0, 0.1, max_attempts=3)
+    first = after_failure(message(), busy, LIMITS, NOW)
+    assert isinstance(first, Reschedule)
+    assert (first.delay, first.headers[h.ATTEMPTS]) == (60.0, 1)
+    last = after_failure(message(attempts=2), busy, LIMITS, NOW)
+    assert isinstance(last, Bury)
+    assert last.headers[h.REASON] == "all 3 attempts failed, the last with busy"
+
+
+def test_a_newer_version_waits_for_newer_workers() -> None:
+    """It has not begun, so no attempt is counted, however many are allowed."""
+    first = after(FailureKind.NEWER, message(attempts=2, suspect=True))
+    assert isinstance(first, Reschedule)
+    assert (first.delay, first.headers[h.NEWER_SINCE], first.headers[h.ATTEMPTS]) == (3.75, 1000.0, 2)
+    assert first.headers[h.LAST_ERROR] == "waits for newer code: ValueError: no"
+    assert h.SUSPECT not in first.headers
+    later = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_399))
+    assert isinstance(later, Reschedule)
+    assert later.delay == 225.0
+    last = after(FailureKind.NEWER, message(newer_since=1000.0 - 86_400))
+    assert isinstance(last, Bury)
+    assert h.text(last.headers, h.REASON) == "no worker with newer code came within a day: ValueError: no"
+
+
+@pytest.mark.parametrize("kind", [FailureKind.FAILED, FailureKind.RETRY])
+def test_an_event_that_has_begun_has_found_its_code(kind: FailureKind) -> None:
+    verdict = after(kind, message(newer_since=990.0))
+    assert isinstance(verdict, Reschedule)
+    assert h.NEWER_SINCE not in verdict.headers
+    crashed = after_crash(message(newer_since=990.0), "exited with status 3", LIMITS, NOW)
+    assert isinstance(crashed, Reschedule)
+    assert h.NEWER_SINCE not in crashed.headers
+
+
+def test_an_event_with_a_key_waits_in_its_place_for_newer_code() -> None:
+    limits = structs.replace(LIMITS, in_place=True)
+    verdict = after_failure(
+        message(generation=4, newer_since=1.0), FailedAttempt(FailureKind.NEWER, "no", "", 0.0, 0.1), limits, NOW
+    )
+    assert isinstance(verdict, Reschedule)
+    assert verdict.headers[h.GENERATION] == 4
+
+
+def test_a_failure_clears_a_suspicion() -> None:
+    verdict = after(FailureKind.FAILED, message(suspect=True))
+    assert isinstance(verdict, Reschedule)
+    assert h.SUSPECT not in verdict.headers
+
+
+def test_a_crash_is_an_attempt() -> None:
+    first = after_crash(message(attempts=1), "was killed by signal SIGSEGV", LIMITS, NOW)
+    assert isinstance(first, Reschedule)
+    assert (first.headers[h.CRASHES], first.headers[h.ATTEMPTS]) == (1, 2)
+    assert first.headers[h.LAST_ERROR] == "its executor was killed by signal SIGSEGV"
+    second = after_crash(message(crashes=1), "exited with status 3", LIMITS, NOW)
+    assert isinstance(second, Bury)
+    assert second.headers[h.REASON] == "it killed 2 executors; the last exited with status 3"
+    last = after_crash(message(attempts=2), "exited with status 3", LIMITS, NOW)
+    assert isinstance(last, Bury)
+    assert last.headers[h.REASON] == "all 3 attempts failed; in the last its executor exited with status 3"
+
+
+def test_what_a_worker_buries_was_an_attempt() -> None:
+    verdict = after(FailureKind.BURY, message(attempts=1))
+    assert isinstance(verdict, Bury)
+    assert verdict.headers[h.ATTEMPTS] == 2
+
+
+def test_too_large() -> None:
+    verdict = too_large(message(), 1, NOW)
+    assert isinstance(verdict, Bury)
+    assert verdict.headers[h.REASON] == "it is 2 bytes, the queue's max_bytes is 1"
+
+
+def test_a_suspect_is_marked_and_nothing_counted() -> None:
+    verdict = suspected(message())
+    assert isinstance(verdict, Reschedule)
+    assert (verdict.delay, verdict.headers[h.SUSPECT]) == (0.0, True)
+    assert h.ATTEMPTS not in verdict.headers
+    assert h.CRASHES not in verdict.headers
+
+
+def test_a_revived_letter_starts_anew() -> None:
+    dead = after(FailureKind.FAILED, message(attempts=2, crashes=1))
+    assert isinstance(dead, Bury)
+    assert h.revived(dead.headers) == {"tenant": "ada", h.GENERATION: 3}
+
+
+def test_in_place_for_ten_minutes_at_most() -> None:
+    limits = structs.replace(LIMITS, in_place=True)
+    fails = message(generation=4)
+    verdict = after(FailureKind.FAILED, fails, limits=limits)
+    assert isinstance(verdict, Reschedule)
+    assert verdict.delay == 2.0
+    assert verdict.headers == {
+        **fails.headers,
+        h.ATTEMPTS: 1,
+        h.FIRST_FAILED: 1000.0,
+        h.LAST_ERROR: "ValueError: no",
+        h.TRACEBACK: "the traceback",
+        h.HELD: 1000.0,
+    }
+    verdict = after(FailureKind.RETRY, message(held=410.0), 300.0, limits)
+    assert isinstance(verdict, Reschedule)
+    assert verdict.delay == 10.0
+    assert h.GENERATION not in verdict.headers
+    buried = after(FailureKind.FAILED, message(held=400.0), limits=limits)
+    assert isinstance(buried, Bury)
+    reason = "it was retried in place for 10 minutes, and its followers waited: ValueError: no"
+    assert buried.headers[h.REASON] == reason
+    assert h.HELD not in h.revived(buried.headers)
+
+
+ASKED: dict[str, str | float] = {"reply_to": "here", "deadline": 1010.0}
+
+
+@pytest.mark.parametrize(
+    "kind", [FailureKind.FAILED, FailureKind.UNDECODABLE, FailureKind.NEWER, FailureKind.DROP, FailureKind.EXPIRED]
+)
+def test_a_request_that_fails_is_done(kind: FailureKind) -> None:
+    assert after(kind, message(**ASKED)) == Ack()
+
+
+def test_a_request_is_retried_up_to_its_deadline() -> None:
+    assert after(FailureKind.RETRY, message(**ASKED), 9.9) == Reschedule(message(generation=1, **ASKED).headers, 9.9)
+    assert after(FailureKind.RETRY, message(**ASKED), 10.0) == Ack()
+    assert isinstance(after(FailureKind.RETRY, message(reply_to="here"), 1e6), Reschedule)
+
+
+def test_a_buried_request_is_none_any_more() -> None:
+    for verdict in (
+        after(FailureKind.BURY, message(**ASKED, correlation_id="7")),
+        after_crash(message(**ASKED, crashes=1), "was killed", LIMITS, NOW),
+    ):
+        assert isinstance(verdict, Bury)
+        assert not {h.REPLY_TO, h.DEADLINE, h.CORRELATION} & verdict.headers.keys()
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "name", "text"),
+    [
+        (FailureKind.FAILED, "shop.NoSuchUser: no user 7: nobody", "shop.NoSuchUser", "no user 7: nobody"),
+        (FailureKind.FAILED, "KeyboardInterrupt", "KeyboardInterrupt", ""),
+        (FailureKind.UNDECODABLE, "Expected `int`", "BadBody", "Expected `int`"),
+        (FailureKind.NEWER, "Expected `int`", "BadBody", "Expected `int`"),
+        (FailureKind.DROP, "out of date", "Drop", "out of date"),
+        (FailureKind.BURY, "no such town", "Bury", "no such town"),
+        (FailureKind.RETRY, "not yet", "Retry", "not yet"),
+    ],
+)
+def test_an_error_by_name(kind: FailureKind, error: str, name: str, text: str) -> None:
+    assert reply_to_failure(kind, error, Ack()) == of_error(name, text)
+
+
+def test_nothing_while_it_is_retried_or_nobody_waits() -> None:
+    assert reply_to_failure(FailureKind.RETRY, "not yet", Reschedule({}, 1.0)) is None
+    assert reply_to_failure(FailureKind.EXPIRED, "too late", Ack()) is None
+
+
+def test_a_burial() -> None:
+    assert reply_to_burial("Crashed", Bury({h.REASON: "it killed 3 executors"})) == of_error(
+        "Crashed", "it killed 3 executors"
+    )
+    assert reply_to_burial("Crashed", Reschedule({}, 1.0)) is None

@@ -1,0 +1,180 @@
+"""An annotation that Postroom does not need may name something that only type checkers import."""
+
+import ast
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+import postroom
+from postroom.errors import DeclarationError, WrongPayload
+from postroom.queues import discovery
+from postroom.runtime import runtime
+from postroom.testing.room import Room, open_room
+
+DEFERRED = pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.14 defers annotations")
+
+IMPORTS = """
+from dataclasses import dataclass
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Annotated
+from postroom import *
+if TYPE_CHECKING:
+    from somewhere import Unknown
+
+seen = []
+
+@dataclass
+class Order:
+    number: int
+
+def decorated(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+    return wrapper
+"""
+
+Load = Callable[[str], ModuleType]
+
+
+@pytest.fixture
+def room() -> Iterator[Room]:
+    before = runtime.swap(runtime.current().copy())
+    with open_room() as opened:
+        yield opened
+    runtime.swap(before)
+
+
+@pytest.fixture(params=["strings", pytest.param("deferred", marks=DEFERRED)])
+def load(
+    request: pytest.FixtureRequest, room: Room, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Load]:
+    def load(source: str) -> ModuleType:
+        future = "from __future__ import annotations\n" if request.param == "strings" else ""
+        (tmp_path / "annotated.py").write_text(future + IMPORTS + source)
+        monkeypatch.syspath_prepend(tmp_path)
+        return discovery.load("annotated")
+
+    yield load
+    sys.modules.pop("annotated", None)
+
+
+def test_workers_jobs_and_hooks_run(load: Load, room: Room) -> None:
+    app = load("""
+@lifespan
+def client() -> Unknown:
+    seen.append("lifespan")
+    yield
+
+@around_publish
+def publishing(queue: Unknown, messages: Unknown) -> Unknown:
+    yield
+
+@around_consume
+def consuming(queue: Unknown, events: Unknown) -> Unknown:
+    yield
+
+@on_buried
+def buried(letter: Unknown) -> Unknown:
+    seen.append("buried")
+
+@assign_queue("plain")
+@decorated
+def plain(event: Order, other: Unknown[int] | None = None) -> Unknown.Inner:
+    seen.append(event)
+
+@assign_queue("class")
+class OfClass(Worker[Order]):
+    connection: Unknown
+    def consume(self, event: Unknown) -> Unknown:
+        seen.append(event)
+
+@job
+def ship(order: Order) -> Unknown:
+    seen.append(order)
+    raise Bury("no stock")
+
+def create_app(settings: Unknown = None) -> Unknown:
+    seen.append("factory")
+""")
+    discovery.load("annotated:create_app")
+    for publish in (
+        lambda: postroom.queue_json_publish("plain", {"number": 1}),
+        lambda: postroom.queue_json_publish("class", {"number": 1}),
+        lambda: app.ship.enqueue(app.Order(1)),
+    ):
+        publish()
+        room.drain(raises=False)
+    assert [each for each in app.seen if each != "lifespan"] == ["factory", *[app.Order(1)] * 3, "buried"]
+    assert "lifespan" in app.seen
+
+
+def test_a_flow_and_its_steps_run(load: Load, room: Room) -> None:
+    app = load("""
+def double(order: Order, client: Unknown = None) -> Order:
+    return Order(order.number * 2)
+
+@flow("orders")
+def fulfil(run: Unknown, order: Order) -> Unknown:
+    seen[:] = [run.step(double, order), *run.all(partial(double, order))]
+""")
+    postroom.queue_json_publish("orders", {"number": 1})
+    room.drain()
+    assert app.seen == [app.Order(2)] * 2
+
+
+@pytest.mark.parametrize("hint", ["Unknown", "list[Unknown]", "Unknown | None", "list[Annotated[int, Unknown()]]"])
+@pytest.mark.parametrize(
+    "declaration",
+    ["@job\ndef work(event: {})", "@assign_queue('q')\ndef work(event: {})", "@flow('q')\ndef work(run, event: {})"],
+)
+def test_a_needed_annotation_is_refused(load: Load, declaration: str, hint: str) -> None:
+    with pytest.raises(DeclarationError, match=r"work.* cannot be read.*'Unknown' is not defined"):
+        load(declaration.format(hint) + ": ...")
+
+
+@pytest.mark.parametrize("declaration", ["@job", "@assign_queue('q')"])
+def test_an_unreadable_field_of_a_payload_is_refused(load: Load, declaration: str) -> None:
+    with pytest.raises(DeclarationError, match="'Unknown' is not defined"):
+        load(f"""
+@dataclass
+class Parcel:
+    content: Unknown
+
+{declaration}
+def work(event: Parcel): ...
+
+queue_json_publish("work" if hasattr(work, "enqueue") else "q", {{"content": 1}})
+""")
+
+
+@DEFERRED
+def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
+    scope: dict[str, object] = {}
+    source = "def declare():\n Number = int\n def add(n: Number) -> Unknown: ...\n return add\nadd = declare()"
+    exec(source, scope)
+    add = postroom.job(scope["add"])
+    with pytest.raises(WrongPayload):
+        add.enqueue("one")
+
+
+def test_only_one_module_reads_annotations() -> None:
+    readers = {"get_type_hints", "get_annotations", "getfullargspec", "getcallargs", "from_callable"}
+    source, found = Path(postroom.__file__).parent, []
+    for file in sorted(set(source.rglob("*.py")) - {source / "annotations.py"}):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.ImportFrom):
+                names = {each.name for each in node.names}
+                reads = bool(names & readers) or (node.module == "inspect" and "signature" in names)
+            elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
+                owner = ast.unparse(node.value) if node.attr in ("signature", "__annotations__") else ""
+                of_user = node.attr == "__annotations__" and not owner.endswith("Options")  # those are Postroom's
+                reads = node.attr in readers or owner == "inspect" or of_user
+            else:
+                reads = isinstance(node, ast.Constant) and node.value == "__annotations__"
+            if reads:
+                found.append(f"{file.relative_to(source)}:{node.lineno}")
+    assert found == [], "use postroom.base.system.annotations, which works with deferred annotations"

@@ -1,0 +1,241 @@
+"""Settings as people paste them. The URLs of brokers are only parsed."""
+
+import base64
+import hmac
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from postroom import configure
+from postroom.base.settings import SETTINGS
+from postroom.brokers.postgresql import address as postgresql
+from postroom.brokers.rabbitmq import address as rabbitmq
+from postroom.errors import SettingsError
+from postroom.live import token
+from postroom.operate.health.alert_incidents import Incident
+from postroom.operate.health.alert_messages import AlertMessage, send
+from postroom.runtime import runtime
+
+from .test_url import own_settings  # noqa: F401
+
+VALUES = {
+    "broker": "sqlite:///jobs.db",
+    "namespace": "shop",
+    "secrets": "secrets.ini",
+    "app": "shop",
+    "publish_timeout": "2.5",
+    "management": "http://127.0.0.1:15672",
+    "outbox": "shop.database:connect",
+    "live_url": ":8001/live/",
+    "live_origins": "https://example.com",
+    "live_audiences": "shop.live.audiences",
+    "live_queues": "shop.live.queues",
+    "alerts": "smtp://localhost/ops@example.com",
+    "dashboard_url": "https://example.com/queues/",
+    "celery": "shop.celery:app",
+    "release": "1.2",
+    "history": "sqlite:///history.db",
+    "history_days": "3",
+    "history_size": "500MB",
+}
+SURROUNDINGS = ["{}\n", "{}\r\n", "\ufeff{}\r", " \t{}\xa0", "\u200b{} ", '"{}"\r', "' {}\n'"]
+
+
+@pytest.mark.parametrize("source", ["environment", "application", "flag"])
+def test_what_surrounds_a_setting_changes_nothing(monkeypatch, tmp_path, source):
+    assert {*VALUES, "programs", "live_secret"} == set(SETTINGS)
+
+    def settings(form):
+        values = {name: form.format(value) for name, value in VALUES.items()}
+        if source == "environment":
+            for name, value in values.items():
+                monkeypatch.setenv(f"POSTROOM_{name.upper()}", value)
+        elif source == "flag":
+            runtime.override(**values)
+        else:
+            values["live_origins"] = [values["live_origins"]]
+            runtime.current().configuration.use(values, tmp_path, "POSTROOM in settings")
+        return runtime.settings()
+
+    plain = settings("{}")
+    for form in SURROUNDINGS:
+        assert settings(form) == plain
+
+
+def test_a_blank_variable_is_not_set_and_a_command_keeps_its_quotes(monkeypatch):
+    monkeypatch.setenv("POSTROOM_BROKER", "\r")
+    configure(broker="memory://", programs={"web": "\ufeff'my server' 'a b'\xa0"})
+    assert (runtime.settings().broker, runtime.settings().programs) == ("memory://", {"web": ["my server", "a b"]})
+
+
+def test_a_file_with_a_line_end_in_its_name_is_not_abandoned_silently(tmp_path):
+    (tmp_path / "jobs.db\n").touch()
+    configure(broker="sqlite:///jobs.db\n", base_dir=tmp_path)
+    with pytest.warns(UserWarning, match=r"events may still wait in .*jobs.db\\n"):
+        assert runtime.settings().broker == f"sqlite:///{tmp_path.resolve()}/jobs.db"
+
+
+def test_white_space_around_the_secret_does_not_invalidate_tokens():
+    secret = "0123456789abcdef" * 2
+    secrets = []
+    for form in ("{}", *SURROUNDINGS[:5]):
+        configure(live_secret=form.format(secret))
+        secrets.append(runtime.settings().live_secret)
+    for signing in secrets:
+        assert {token.check(each, token.issue(signing, 7, [])).user for each in secrets} == {"7"}
+    with pytest.raises(token.BadToken):
+        token.check(secret, token.issue(secret + "x", 7, []))
+
+
+def test_an_earlier_version_accepts_the_tokens_of_a_secret_with_a_line_end():
+
+    configure(live_secret="x" * 32 + "\n")
+    payload, _, signature = token.issue(runtime.settings().live_secret, 7, []).partition(".")
+    expected = hmac.digest(b"postroom live token:" + b"x" * 32 + b"\n", payload.encode(), "sha256")
+    assert base64.urlsafe_b64decode(signature + "=") == expected
+
+
+URL = "postgresql://app:secret@db1:6543/shop"
+PLAIN = {"user": "app", "password": "secret", "host": "db1", "port": "6543", "dbname": "shop"}
+
+
+@pytest.mark.parametrize(
+    ("given", "found"),
+    [
+        (f'DATABASE_URL="{URL}?pgbouncer=true&connection_limit=1&schema=public"', {}),
+        (f"DATABASE_URL: {URL}", {}),
+        ("postgresql://app:12/a #b@db1:6543/shop", {"password": "12/a #b"}),
+        (f"set DATABASE_URL={URL}?sslmode=require", {"sslmode": "require"}),
+        (f"export DATABASE_URL = {URL}?sslmode=require&supa=base-pooler.x", {"sslmode": "require"}),
+        (f"psql '{URL}?sslmode=require&channel_binding=require'\n", {"channel_binding": "require"}),
+        (f"{URL}?schema=shop&namespace=shop", {}),
+        (f"{URL}?ssl=1", {"sslmode": "require"}),
+        (f"{URL}?sslmode=verify-full&ssl=true", {"sslmode": "verify-full"}),
+        (f"{URL}?ssl=true&sslmode=prefer", {"sslmode": "require"}),
+        (f"{URL}?sslmode=no-verify", {"sslmode": "require"}),
+        (f"db+{URL}", {}),
+        ("POSTGIS://app:secret@db1:6543/shop", {}),
+        ("postgres://app:100%beef@db1:6543/shop", {"password": "100%beef"}),
+        ("postgres://app:a;b,c?d=e#f@g@db1:6543/shop", {"password": "a;b,c?d=e#f@g"}),
+        ("jdbc:postgresql://db1:6543/shop?user=app&password=secret&ssl=true", {"sslmode": "verify-full"}),
+        (
+            "jdbc:postgresql://db1:6543/shop?user=a@b&password=c@d#e&sslMode=require&channelBinding=require",
+            {"user": "a@b", "password": "c@d#e", "sslmode": "require", "channel_binding": "require"},
+        ),
+    ],
+)
+@pytest.mark.parametrize("name", ["broker", "history"])
+def test_urls_of_postgresql(name, given, found):
+    configure(**{name: given})
+    server = postgresql.server(getattr(runtime.settings(), name))
+    assert conninfo_to_dict(server.conninfo).items() >= (PLAIN | found).items()
+
+
+@pytest.mark.parametrize(
+    ("given", "same_as"),
+    [
+        ("pyamqp://guest@mq1//", "amqp://mq1"),
+        ("CLOUDAMQP_URL=amqps://app:secret@mq1/app?connection_timeout=30", "amqps://app@mq1/app"),
+        ("amqp://app:a;b@mq1:5673/prod;pyamqp://app:a;b@mq2/prod;", "amqp://app@mq1:5673,mq2/prod"),
+        ("amqp://app@mq1//; amqp://app@mq2", "amqp://app@mq1,mq2"),
+        ("amqp://app@mq1;mq2/prod", "amqp://app@mq1,mq2/prod"),
+        ("amqp://mq1?ssl=true", "amqps://mq1"),
+        ("amqps://mq1?cacertfile=/ca.pem&verify=verify_peer", "amqps://mq1?cafile=/ca.pem"),
+        ("amqps://mq1?ssl_cert_reqs=CERT_NONE", "amqps://mq1?verify=none"),
+    ],
+)
+def test_urls_of_rabbitmq(given, same_as):
+    configure(broker=given)
+    assert rabbitmq.parse(runtime.settings().broker) == rabbitmq.parse(same_as)
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "told"),
+    [
+        ("broker", f"{URL}?schema=staging", "option 'schema'.*Write namespace="),
+        ("broker", f"{URL}?sslaccept=strict", "option 'sslaccept'.*sslmode=verify-full"),
+        ("broker", f"{URL}?sslFactory=x", "option 'sslFactory'.*sslmode=verify-full"),
+        ("broker", f"{URL}?ssl=maybe", "option 'ssl'.*verify-full"),
+        ("broker", f"{URL}?zzz=1", "option 'zzz': remove it"),
+        ("broker", "postgresql://db1/shop?password=a&secret=b", "write %26"),
+        ("broker", "postgresql://db1/shop;user=app;password=secret", "misplaced options"),
+        ("broker", "postgresql://app:[YOUR-PASSWORD]@db1/shop", "placeholder"),
+        ("broker", f"DATABASE_URL={URL}\nDIRECT_URL={URL}", "a second one"),
+        ("broker", "prisma+postgres://accelerate.example.com/?api_key=secret", "the direct one"),
+        ("broker", "Host=db1;Password=secret:x", "list of keywords"),
+        ("broker", "amqps://app:secret@mq1;amqp://app:secret@mq2", "differ in more than their hosts"),
+        ("broker", "amqps://mq1?ssl=false", "option 'ssl'"),
+        ("broker", "amqp://mq1:5671?ssl_cert_reqs=required", "option 'ssl_cert_reqs'.*amqps://"),
+        ("broker", "amqps://mq1?verify=optional", "option 'verify'"),
+        ("broker", "sqlite:///:memory:", "in memory"),
+        ("broker", "sqlite:///jobs.db?timeout=20", "timeout=20.*SQLite takes none"),
+        ("history", "sqlite:///:memory:", "in memory"),
+        ("history", "secret", "give .off."),
+        ("outbox", URL, "write module:function"),
+        ("dashboard_url", "https://app:secret@example.com/", "without a login"),
+        ("alerts", "smtp://app:secret@mail/ops@example.com?ssl=true", "option 'ssl'.*smtps://"),
+        ("alerts", "https://example.com/a secret", "must be a webhook"),
+    ],
+)
+def test_an_error_says_what_to_write(tmp_path, name, given, told):
+    configure(**{name: given}, base_dir=tmp_path)
+    with pytest.raises(SettingsError, match=told) as raised:
+        runtime.broker()
+    assert "secret" not in str(raised.value)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("password", ["a/b", "a#b?c", "a@b", "a[b]:c", "ü b"])
+@pytest.mark.parametrize("form", ["smtps://me@corp.com:{}@mail:465/ops@example.com", "https://me:{}@mail:465/a@b"])
+def test_the_password_for_alerts_needs_no_escapes(form, password):
+    configure(alerts=form.format(password))
+    parts = urlsplit(runtime.settings().alerts)
+    assert (unquote(parts.password), parts.hostname, parts.port) == (password, "mail", 465)
+
+
+def test_the_management_url_may_come_from_the_address_bar():
+    configure(management="https://mq1/#/queues/%2F/mails")
+    assert runtime.settings().management == "https://mq1"
+
+
+def test_a_webhook_gets_the_login_of_its_url():
+    received = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            received.append((self.path, self.headers["Authorization"]))
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        configure(alerts=f"http://me:a/b@127.0.0.1:{server.server_port}/hook")
+        send(runtime.settings().alerts, AlertMessage([], {"key": Incident("mails", "paused", "", 0.0)}))
+    assert received == [("/hook", f"Basic {base64.b64encode(b'me:a/b').decode()}")]
+
+
+@pytest.mark.parametrize("given", ['sqlite:///jobs.db"', "sqlite:///jobs.db'", "sqlite:///jobs.db;"])
+def test_a_stray_character_does_not_name_another_file(monkeypatch, given):
+    monkeypatch.setenv("POSTROOM_BROKER", given)
+    with pytest.raises(SettingsError, match="would be in the file's name"):
+        runtime.settings()
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        f"{URL} # ask ops@example.com",
+        f'"{URL}" # prod',
+        "amqp://mq1/prod\t#prod",
+        "sqlite:///jobs.db # local",
+        "amqp://app:secret@mq1 # ask ops@example.com",
+    ],
+)
+def test_a_comment_after_a_url_is_named_and_never_taken_for_the_host(monkeypatch, given):
+    monkeypatch.setenv("POSTROOM_BROKER", given)
+    with pytest.raises(SettingsError, match="followed by a comment"):
+        runtime.settings()

@@ -1,0 +1,172 @@
+"""What is found in a payload type is what makes each of its events fail, and nothing is found in those that work."""
+
+import datetime
+import enum
+import numbers
+import pathlib
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Annotated, Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+
+from postroom.base.wire.codec import BadBody, Codec
+from postroom.base.wire.decodable import trouble
+from postroom.errors import DeclarationError
+
+T = TypeVar("T")
+
+
+class Plain:
+    pass
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+class Number(int):
+    pass
+
+
+class Shape(Protocol):
+    sides: int
+
+
+class Model(pydantic.BaseModel):
+    number: int
+
+
+class Incomplete(pydantic.BaseModel):
+    number: "NoSuchType"  # type: ignore[name-defined] # noqa: F821
+
+
+class Arbitrary(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+    plain: Plain
+
+
+class Calling(pydantic.BaseModel):
+    call: Callable[[int], int]
+
+
+class Nested(pydantic.BaseModel):
+    models: list["Nested"] = []
+    path: pathlib.Path
+    price: Decimal
+
+
+class Node(msgspec.Struct):
+    nodes: "list[Node]" = []
+    path: pathlib.Path | None = None
+
+
+class Tree(msgspec.Struct):
+    trees: "list[Tree]" = []
+
+
+class Row(TypedDict):
+    cells: list[tuple[int, Plain]]
+
+
+class Point(NamedTuple):
+    at: re.Pattern[str]
+
+
+@dataclass
+class Generally(Generic[T]):
+    it: T
+
+
+@dataclass
+class WithModel:
+    model: Model
+
+
+@dataclass
+class WithNumber:
+    number: Number
+
+
+@dataclass
+class WithShape:
+    shape: Shape
+
+
+@dataclass
+class Mutable:
+    number: int
+
+
+@dataclass(frozen=True)
+class Frozen:
+    number: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "found"),
+    [
+        (Node, b'{"path": "/"}', "Node.path is a Path, which no JSON becomes"),
+        (Row, b'{"cells": [[1, {}]]}', "Row.cells[…][…] is a Plain"),
+        (Point, b'["x"]', "Point.at is a Pattern"),
+        (
+            WithModel,
+            b'{"model": {"number": 1}}',
+            "WithModel.model is a Model, which no JSON becomes: a pydantic",
+        ),
+        (WithNumber, b'{"number": 1}', "WithNumber.number is a Number"),
+        (WithShape, b'{"shape": 1}', "WithShape.shape is a Shape"),
+        (list[Arbitrary], b'[{"plain": 1}]', "Arbitrary holds what no JSON becomes"),
+        (dict[str, Plain], b'{"a": 1}', "the payload[…] is a Plain"),
+        (dict[tuple[int, int], int], b'{"a": 1}', "the payload has keys that are not text or numbers"),
+        (dict[bool, int], b'{"true": 1}', "the payload has keys"),
+        (set[list[int]], b"[[1]]", "the payload is a set of lists"),
+        (frozenset[Mutable], b'[{"number": 1}]', "the payload is a set of lists"),
+        (Incomplete, b'{"number": 1}', "Incomplete is not complete: name 'NoSuchType' is not defined"),
+        (Arbitrary, b'{"plain": 1}', "Arbitrary holds what no JSON becomes: IsInstanceSchema"),
+        (Calling, b'{"call": 1}', "Calling holds what no JSON becomes: CallableSchema"),
+    ],
+)
+def test_what_no_json_becomes(kind: Any, body: bytes, found: str) -> None:
+    assert trouble(kind).startswith(found)
+    with pytest.raises((BadBody, TypeError, pydantic.PydanticUserError)):
+        Codec(kind).decode(body)
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (Any, b"[1]"),
+        (list[Model], b'[{"number": 1}]'),
+        (Model | None, b'{"number": 1}'),
+        (None, b"null"),
+        (Tree, b'{"trees": [{"trees": []}]}'),
+        (Generally, b'{"it": {"a": 1}}'),
+        (Generally[numbers.Number], b'{"it": 1.5}'),
+        (Generally[Iterable[int]], b'{"it": [1]}'),
+        (Generally[object], b'{"it": 1}'),
+        (Generally[Annotated[int, msgspec.Meta(gt=0)]], b'{"it": 1}'),
+        (set[Frozen], b'[{"number": 1}]'),
+        (set[Any], b"[1]"),
+        (dict[int | str, Colour], b'{"1": "red"}'),
+        (dict[datetime.date, Decimal], b'{"2020-01-01": "1.5"}'),
+        (dict[Colour, list[Mutable]], b'{"red": [{"number": 1}]}'),
+        (Nested, b'{"models": [{"path": "/", "price": "1"}], "path": "/", "price": "1"}'),
+    ],
+)
+def test_what_works(kind: Any, body: bytes) -> None:
+    assert trouble(kind) == ""
+    Codec(kind).decode(body)
+
+
+def test_a_name_that_is_not_defined_is_a_wrong_declaration() -> None:
+    @dataclass
+    class Later:
+        number: "NoSuchType"  # type: ignore[name-defined] # noqa: F821
+
+    with pytest.raises(DeclarationError, match=r"Later cannot be a payload type: name 'NoSuchType' is not defined; "):
+        Codec(Later)

@@ -1,0 +1,222 @@
+"""``postroom run --reload``: saved code runs at once, and no event is lost or done twice."""
+
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from postroom.base.wire.message import Message, new_id
+from postroom.brokers.connect import connect
+from testbed.waiting import PATIENCE, eventually
+from testbed.written import whole_lines
+from tests.project import Project
+
+from .test_supervisor import Running, descendants
+
+WORKER = """
+import os, time
+from postroom import assign_queue, current_event
+from .queues import Invite, invites
+
+@assign_queue(invites)
+def send(event: Invite) -> None:
+    with open("begun", "a") as begun:
+        begun.write(current_event().id)
+    while {waits} and not os.path.exists("gate"):
+        time.sleep(0.01)
+    with open("done", "a") as done:
+        done.write("{version} " + current_event().id + "\\n")
+"""
+
+ANOTHER = """
+from postroom import assign_queue
+
+@assign_queue("{queue}")
+def greet(event: dict) -> None:
+    with open("greeted", "a") as done:
+        done.write(event["name"])
+"""
+
+GUEST = b'{"email": "ada@example.com", "team": 1}'
+
+
+class Shop:
+    """The application, its worker in a version, and what it has done."""
+
+    def __init__(
+        self, project: Project, running: Callable[[], Running], version: str = "one", waits: bool = False
+    ) -> None:
+        self.project = project
+        self.broker = connect(project.broker)
+        self.save(version, waits)
+        self.running = running()
+        self.running.until("consuming")
+
+    def save(self, version: str, waits: bool = False) -> None:
+        """Writes the worker in another version. ``waits``: each event, until there is a file ``gate``."""
+        workers = self.project.folder / "shop" / "workers.py"
+        workers.write_text(WORKER.format(version=version, waits=waits))
+
+    def publish(self) -> str:
+        message = Message(new_id(), GUEST, {}, time.time())
+        self.broker.publish(self.project.invites, [message], 0, PATIENCE)
+        return message.id
+
+    def done(self) -> list[tuple[str, str]]:
+        """Version and event of each that was done."""
+        lines = whole_lines(self.project.folder / "done")
+        return [(version, event) for version, event in (line.split() for line in lines)]
+
+    def consumer(self) -> int:
+        (pid,) = [
+            pid
+            for pid in descendants(self.running.process.pid)
+            if b"process_queue" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        ]
+        return pid
+
+
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
+
+    if request.param == "sqlite":
+        return Project(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    return Project(tmp_path, request.getfixturevalue("rabbit_node").url)
+
+
+@pytest.fixture
+def running(project: Project) -> Iterator[Callable[[], Running]]:
+    started: list[Running] = []
+
+    def start() -> Running:
+        started.append(Running(project, "--reload"))
+        return started[-1]
+
+    yield start
+    for each in started:
+        each.process.kill()
+        each.process.wait()
+
+
+@pytest.fixture
+def shop(project: Project, running: Callable[[], Running]) -> Iterator[Callable[..., Shop]]:
+    started: list[Shop] = []
+
+    def start(**options: object) -> Shop:
+        started.append(Shop(project, running, **options))  # type: ignore[arg-type]
+        return started[-1]
+
+    yield start
+    for each in started:
+        each.broker.close()
+
+
+def test_a_saved_worker_takes_over_and_the_connection_stays(shop: Callable[..., Shop]) -> None:
+    its = shop()
+    consumer = its.consumer()
+    first = its.publish()
+    eventually(lambda: its.done() == [("one", first)], its.running.printed)
+    its.save("two")
+    its.running.until("loaded the new code")
+    second = its.publish()
+    eventually(lambda: its.done() == [("one", first), ("two", second)], its.running.printed)
+    assert its.consumer() == consumer
+    assert "connected to RabbitMQ again" not in its.running.printed()
+    assert its.running.end() == 0
+
+
+def test_what_is_in_hand_is_finished_by_the_old_code_and_the_new_has_the_rest(shop: Callable[..., Shop]) -> None:
+    its = shop(version="one", waits=True)
+    events = [its.publish() for _ in range(3)]
+    eventually((its.project.folder / "begun").exists, its.running.printed)
+    its.save("two")
+    its.running.until("loaded the new code")
+    (its.project.folder / "gate").touch()
+    eventually(lambda: len(its.done()) == 3, its.running.printed)
+    assert its.running.end() == 0
+    assert sorted(event for _, event in its.done()) == sorted(events)
+    versions = dict(event[::-1] for event in its.done())
+    assert versions[events[0]] == "one"
+    assert versions[events[2]] == "two"
+
+
+def test_two_saves_within_a_second_are_two(project: Project, shop: Callable[..., Shop]) -> None:
+    """Python takes what it has compiled for that of any source of the same size and second."""
+    project.environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    its = shop()
+    workers = project.folder / "shop" / "workers.py"
+    saved = project.folder / "saved"
+    saved.write_text(WORKER.format(version="two", waits=False))
+    shutil.copystat(workers, saved)
+    saved.rename(workers)
+    its.running.until("loaded the new code")
+    event = its.publish()
+    eventually(lambda: its.done() == [("two", event)], its.running.printed)
+    assert its.running.end() == 0
+
+
+def test_a_new_queue_in_a_new_file_is_running(shop: Callable[..., Shop]) -> None:
+    its = shop()
+    name = its.project.invites.replace("invites", "greetings")
+    workers = its.project.folder / "shop" / "workers"
+    text = (its.project.folder / "shop" / "workers.py").read_text().replace("from .", "from ..")
+    workers.mkdir()
+    (workers / "__init__.py").write_text("")
+    (workers / "invites.py").write_text(text)
+    (its.project.folder / "shop" / "workers.py").unlink()
+    its.running.until("loaded the new code")
+    (workers / "greetings.py").write_text(ANOTHER.format(queue=name))
+    its.running.until(f"loaded the new code .*{name}")
+    its.project.ok("publish", name, '{"name": "Ada"}')
+    greeted = its.project.folder / "greeted"
+    eventually(lambda: greeted.exists() and greeted.read_text() == "Ada", its.running.printed)
+    event = its.publish()
+    eventually(lambda: ("one", event) in its.done(), its.running.printed)
+    (workers / "greetings.py").unlink()
+    its.running.until(
+        rf"loaded the new code .*{name}[\s\S]*loaded the new code in \S+ s: consuming {its.project.invites}$"
+    )
+    assert its.running.end() == 0
+
+
+def test_a_syntax_error_is_shown_and_waited_out(shop: Callable[..., Shop]) -> None:
+    its = shop()
+    (its.project.folder / "shop" / "workers.py").write_text("def broken(:\n")
+    its.running.until("the new code cannot start")
+    its.running.until("SyntaxError")
+    assert "importlib" not in its.running.printed()  # the way to it is nobody's concern
+    event = its.publish()
+    eventually(lambda: its.done() == [("one", event)], its.running.printed)
+    its.save("two")
+    its.running.until("loaded the new code")
+    another = its.publish()
+    eventually(lambda: its.done()[-1] == ("two", another), its.running.printed)
+    assert its.running.end() == 0
+
+
+def test_a_half_written_file_is_waited_out(project: Project, running: Callable[[], Running]) -> None:
+    """Broken from the start, it waits for a save. Many editors first empty a file and then write it: for a moment the
+    application has no worker."""
+    workers = project.folder / "shop" / "workers.py"
+    workers.write_text("import no_such_thing\n")
+    its = running()
+    its.until("waiting for a file to be saved")
+    assert "no_such_thing" in its.printed()
+    workers.write_text("")
+    its.until("there is nothing to run")
+    workers.write_text(WORKER.format(version="one", waits=False))
+    its.until("consuming")
+    assert its.end() == 0
+
+
+def test_a_save_before_it_waits_for_one_counts(project: Project, running: Callable[[], Running]) -> None:
+    mended = WORKER.format(version="one", waits=False)
+    (project.folder / "shop" / "workers.py").write_text(
+        f"with open(__file__, 'w') as its:\n    its.write({mended!r})\nraise ImportError('saved while this was read')"
+    )
+    its = running()
+    its.until("consuming")
+    assert "saved while this was read" in its.printed()
+    assert its.end() == 0
