@@ -16,7 +16,7 @@ INTEGRATIONS := \
     tests/brokers/conformance/test_promises_publish.py tests/brokers/postgresql/test_round_trip.py \
     tests/celery/test_backend.py tests/celery/test_lifecycle.py tests/celery/test_transactions.py \
     tests/django/test_project.py::test_process_queue tests/extensions/test_sentry.py tests/flask tests/mount \
-    tests/outbox/test_connection_async.py tests/cli/supervise/test_run_reload.py tests/test_alembic.py \
+    tests/core/outbox/test_connection_async.py tests/cli/supervise/test_run_reload.py tests/test_alembic.py \
     tests/examples/test_fastapi.py 'tests/examples/test_chat.py::test_from_sign_up_to_five_hundred_invitations[sqlite]'
 
 # If this is set, each of the thousands of processes that tests start compiles its modules again.

@@ -14,7 +14,7 @@ import pytest
 
 from testbed import mariadb, pgbouncer, postgres, rabbit
 from testbed.database import Database, DatabaseServer, sqlite_database
-from tests.consumer import simulated
+from tests.core.consumer import simulated
 from tests.django_projects import collection
 from tests.project import Project
 
@@ -323,7 +323,7 @@ def local(tmp_path: Path) -> Project:
 @pytest.fixture
 def own_registry() -> Iterator[None]:
     """Keeps the queues, workers and settings of a test away from other tests."""
-    from postroom.runtime import runtime
+    from postroom.core.runtime import runtime
 
     previous = runtime.swap(runtime.current().copy())
     yield

@@ -15,8 +15,8 @@ from sqlalchemy import NullPool, create_engine, inspect
 
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import schema
+from postroom.core.outbox.tables import TABLES
 from postroom.errors import BrokerError
-from postroom.outbox.tables import TABLES
 from postroom.sqlalchemy import create_tables
 from testbed.database import Database
 from testbed.postgres import Postgres

@@ -13,8 +13,8 @@ import uvloop
 from aiohttp import web
 
 from postroom.brokers.connect import connect
+from postroom.core.runtime import runtime
 from postroom.live.send import EVENTS, TO
-from postroom.runtime import runtime
 
 clients: defaultdict[str, set[web.WebSocketResponse]] = defaultdict(set)
 

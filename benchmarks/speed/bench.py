@@ -15,7 +15,7 @@ from benchmarks.apps.wake import wake
 from benchmarks.result import progress
 from benchmarks.scene import ROOT, Scene, until
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 from testbed.waiting import PATIENCE
 
 PEERS_PYTHON = ROOT / ".venv-peers" / "bin" / "python"  # `make bench` makes it for the cases that need it

@@ -14,7 +14,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id, new_ids
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.connect import connect
-from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode
 

@@ -32,8 +32,8 @@ from postroom import queue_json_publish_many
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow
-from postroom.history.attempt import Attempt
-from postroom.history.store import HistoryStore, store_of
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import HistoryStore, store_of
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 

@@ -5,31 +5,34 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from postroom.base.wire.event import Event, Progress
-from postroom.errors import StepFailed
-from postroom.extensions import CATALOG
-from postroom.live.send import asend_event, send_event
-from postroom.publish.cancel import acancel_event, cancel_event
-from postroom.publish.publish import (
+from postroom.core.publish.cancel import acancel_event, cancel_event
+from postroom.core.publish.publish import (
     aqueue_json_publish,
     aqueue_json_publish_many,
     queue_json_publish,
     queue_json_publish_many,
 )
-from postroom.publish.request import aqueue_json_request, queue_json_request
-from postroom.queues.assign import assign_queue
-from postroom.queues.discovery import load_configured
-from postroom.queues.queue import Queue
-from postroom.queues.retry_rule import RetryRule
-from postroom.queues.schedule_times import Tick, cron
-from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
-from postroom.queues.worker import BatchWorker, Worker
-from postroom.runtime.attempt import current_event, current_events
-from postroom.runtime.configuration import Configuration
-from postroom.runtime.extensions import Builtin, Extensions
-from postroom.runtime.registry import Registry
-from postroom.runtime.runtime import Runtime, configure, start
+from postroom.core.publish.request import aqueue_json_request, queue_json_request
+from postroom.core.queues.assign import assign_queue
+from postroom.core.queues.discovery import load_configured
+from postroom.core.queues.queue import Queue
+from postroom.core.queues.retry_rule import RetryRule
+from postroom.core.queues.schedule_times import Tick, cron
+from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
+from postroom.core.queues.worker import BatchWorker, Worker
+from postroom.core.runtime.attempt import current_event, current_events
+from postroom.core.runtime.configuration import Configuration
+from postroom.core.runtime.extensions import Builtin, Extensions
+from postroom.core.runtime.registry import Registry
+from postroom.core.runtime.runtime import Runtime, configure, start
+from postroom.errors import StepFailed
+from postroom.extensions import CATALOG
+from postroom.live.send import asend_event, send_event
 
 if TYPE_CHECKING:
+    from postroom.core.queues.dead_letter import DeadLetter, on_buried
+    from postroom.core.queues.lifespan import lifespan
+    from postroom.core.queues.middleware import around_consume, around_publish
     from postroom.extensions.event_status import EventStatus, aevent_status, event_status
     from postroom.extensions.flow import flow
     from postroom.extensions.flows.calling import idempotency_key
@@ -38,9 +41,6 @@ if TYPE_CHECKING:
     from postroom.extensions.job import Job, job
     from postroom.operate.events.flows import Flow, list_flows, rewind_flow
     from postroom.operate.health.figures import QueueFigures, queue_figures
-    from postroom.queues.dead_letter import DeadLetter, on_buried
-    from postroom.queues.lifespan import lifespan
-    from postroom.queues.middleware import around_consume, around_publish
 
 __all__ = [
     "AsyncRun",
@@ -111,9 +111,9 @@ _LATE = {
     "extensions.job": ("Job", "job"),
     "operate.health.figures": ("QueueFigures", "queue_figures"),
     "operate.events.flows": ("Flow", "list_flows", "rewind_flow"),
-    "queues.dead_letter": ("DeadLetter", "on_buried"),
-    "queues.lifespan": ("lifespan",),
-    "queues.middleware": ("around_consume", "around_publish"),
+    "core.queues.dead_letter": ("DeadLetter", "on_buried"),
+    "core.queues.lifespan": ("lifespan",),
+    "core.queues.middleware": ("around_consume", "around_publish"),
 }
 """The modules that are imported on first use, with their public names."""
 

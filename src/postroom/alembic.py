@@ -22,9 +22,9 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     from alembic import op
 
     from postroom.base.url import checked_namespace, namespace_of
+    from postroom.core.outbox.dialect import vendor_of
+    from postroom.core.runtime.runtime import settings
     from postroom.operate.deploy.sql import statements
-    from postroom.outbox.dialect import vendor_of
-    from postroom.runtime.runtime import settings
 
     if namespace is None:
         url = settings().broker
@@ -54,7 +54,7 @@ def ignore_tables() -> None:
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
     from postroom.brokers.postgresql.schema import is_table
-    from postroom.outbox.tables import TABLES
+    from postroom.core.outbox.tables import TABLES
 
     default = context.dialect.default_schema_name
     schema = schema or default

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from postroom.base.wire.message import Message
+from postroom.core.outbox import tables
+from postroom.core.outbox.dialect import Dialect
+from postroom.core.publish.publish import publish_now, surrounded
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox
 from postroom.extensions.results.application_table import translated
-from postroom.outbox import tables
-from postroom.outbox.dialect import Dialect
-from postroom.publish.publish import publish_now, surrounded
 
 from .broker import SimulatedBroker
 from .kernel import Thread, Waiters, current

@@ -15,12 +15,12 @@ from functools import cache
 from typing import NoReturn, TypeVar
 
 from postroom.brokers import connect
+from postroom.core.queues.discovery import load_configured
+from postroom.core.runtime import runtime
+from postroom.core.runtime.configuration import Configuration
+from postroom.core.runtime.extensions import Extensions
+from postroom.core.runtime.registry import Registry
 from postroom.extensions import CATALOG
-from postroom.queues.discovery import load_configured
-from postroom.runtime import runtime
-from postroom.runtime.configuration import Configuration
-from postroom.runtime.extensions import Extensions
-from postroom.runtime.registry import Registry
 
 from . import programs, system
 from .broker import NODE, URL, SimulatedBroker
@@ -35,7 +35,7 @@ REAL_SECONDS = 240.0
 SHOWN_LINES = 40
 PRELOADED = (
     *("postroom.cli.main", "postroom.cli.process_queue", "postroom.cli.log", "postroom.cli.input"),
-    *("postroom.consumer.consumer", "postroom.executor.async_worker", "postroom.runtime.loop_threads"),
+    *("postroom.core.consumer.consumer", "postroom.core.executor.async_worker", "postroom.core.runtime.loop_threads"),
     *("postroom.extensions.job", "postroom.extensions.flow", "postroom.extensions.once"),
 )
 """Modules that are imported once for all machines."""

@@ -10,9 +10,9 @@ from importlib.util import find_spec
 from typing import Any
 
 from postroom.base.system.child_processes import PR_SET_PDEATHSIG
-from postroom.executor import executor
-from postroom.executor.protocol import Declared, Fork, Forked, Start
-from postroom.executor.worker_log import WorkerLog
+from postroom.core.executor import executor
+from postroom.core.executor.protocol import Declared, Fork, Forked, Start
+from postroom.core.executor.worker_log import WorkerLog
 
 from . import sockets
 from .kernel import Process, current, exit_process

@@ -22,7 +22,7 @@ from types import ModuleType
 from typing import Any
 
 from postroom.base.system import child_processes, disks, threads
-from postroom.executor import executor, fork, report, slot
+from postroom.core.executor import executor, fork, report, slot
 
 from . import blocking, programs, sockets
 from .kernel import BOOT, Kernel, current, exit_process

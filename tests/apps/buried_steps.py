@@ -4,8 +4,8 @@ import time
 from contextlib import AbstractContextManager, nullcontext
 
 from postroom import DeadLetter, Queue, Run, assign_queue, flow, on_buried
-from postroom.runtime.extension import Extension
-from postroom.runtime.runtime import current
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import current
 
 from .acts import folder, note
 

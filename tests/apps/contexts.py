@@ -5,7 +5,7 @@ from contextvars import ContextVar
 
 from postroom import BatchWorker, DeadLetter, Queue, Worker, assign_queue, on_buried
 from postroom.base.wire.event import Event
-from postroom.queues.middleware import around_consume
+from postroom.core.queues.middleware import around_consume
 
 from .acts import note
 

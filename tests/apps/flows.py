@@ -6,7 +6,7 @@ import sqlite3
 import time
 
 from postroom import AsyncRun, EventCancelled, Queue, Run, StepFailed, configure, current_event, flow
-from postroom.runtime.attempt import current_attempt
+from postroom.core.runtime.attempt import current_attempt
 
 from .acts import folder, gate, loop, note
 

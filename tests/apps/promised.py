@@ -1,7 +1,7 @@
 """Queues for the simulated tests of the contract."""
 
 from postroom import Queue, Tick, assign_queue, current_event
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 
 from .acts import Act, act, note
 

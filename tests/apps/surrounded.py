@@ -6,7 +6,7 @@ from typing import Any
 from postroom import BatchWorker, Queue, assign_queue
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
-from postroom.queues.middleware import around_consume, around_publish
+from postroom.core.queues.middleware import around_consume, around_publish
 
 from .acts import ACTS, Act, act, note
 

@@ -13,11 +13,11 @@ from postroom import configure
 from postroom.base.settings import SETTINGS
 from postroom.brokers.postgresql import address as postgresql
 from postroom.brokers.rabbitmq import address as rabbitmq
+from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
 from postroom.live import token
 from postroom.operate.health.alert_incidents import Incident
 from postroom.operate.health.alert_messages import AlertMessage, send
-from postroom.runtime import runtime
 
 from .test_url import own_settings  # noqa: F401
 

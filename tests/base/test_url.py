@@ -12,8 +12,8 @@ from sqlalchemy import URL, make_url
 from postroom import configure
 from postroom.base.url import masked, split
 from postroom.brokers.connect import connect
+from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
-from postroom.runtime import runtime
 
 
 @pytest.fixture(autouse=True)

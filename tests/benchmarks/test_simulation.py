@@ -16,8 +16,8 @@ from benchmarks.soaks.chaos.workloads import Workload
 from benchmarks.soaks.simulation.faults import FAULTS
 from benchmarks.soaks.simulation.plan import draw
 from postroom.cli import process_queue
-from postroom.queues.assign import Options
-from postroom.queues.queue import Queue, QueueOptions
+from postroom.core.queues.assign import Options
+from postroom.core.queues.queue import Queue, QueueOptions
 
 ROUNDS = 32
 

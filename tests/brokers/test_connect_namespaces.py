@@ -10,8 +10,8 @@ from postroom.base.url import in_namespace
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.core.runtime.runtime import override, settings
 from postroom.errors import SettingsError
-from postroom.runtime.runtime import override, settings
 from testbed.rabbit import RabbitNode
 
 

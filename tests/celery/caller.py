@@ -7,9 +7,9 @@ from pathlib import Path
 from celery import Celery
 
 from postroom import configure
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from testbed.written import whole_lines
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 from tests.forked import Process
 
 from . import published

@@ -49,7 +49,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
     found = site.client("""
         import json
         from datetime import UTC, datetime
-        from postroom.queues import discovery, registry
+        from postroom.core.queues import discovery, registry
         discovery.load_celery()
         schedule = registry.assignment("celery-beat.unlucky").schedule
         first = schedule.after(datetime(2027, 1, 1, tzinfo=UTC))

@@ -98,7 +98,7 @@ def test_the_parts_are_counted_once_however_many_there_are(site: Site) -> None:
     site.write()
     site.client("""
         from celery.app.task import Context
-        from postroom.runtime.runtime import broker
+        from postroom.core.runtime.runtime import broker
         table, statements = type(broker().results), []
         run = table.__call__
         table.__call__ = lambda self, statement, *rest: statements.append(statement) or run(self, statement, *rest)

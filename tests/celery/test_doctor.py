@@ -3,7 +3,7 @@
 import pytest
 
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import ROOT
+from tests.core.consumer.stage import ROOT
 
 from .caller import calling
 from .published import record

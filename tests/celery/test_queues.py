@@ -7,7 +7,7 @@ from kombu.common import Broadcast
 
 from postroom.celery.extension import CeleryExtension
 from postroom.celery.queues import declared, is_urgent, names
-from postroom.queues.discovery import celery_queue
+from postroom.core.queues.discovery import celery_queue
 
 
 def app_with(**settings) -> Celery:

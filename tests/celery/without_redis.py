@@ -99,7 +99,7 @@ class Site:
 
 
 _IS_EMPTY = """
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 figures = broker().figures("celery.celery")
 print(not (figures.ready or figures.in_hand or figures.delayed))
 """

@@ -51,7 +51,7 @@ COMMANDS = [
 RUN = """
 import json, os, sys, traceback
 from postroom.cli.main import main
-from postroom.runtime.runtime import override
+from postroom.core.runtime.runtime import override
 
 for settings, commands in json.load(sys.stdin):
     for name in ("POSTROOM_BROKER", "POSTROOM_MANAGEMENT"):

@@ -14,10 +14,10 @@ from playwright.sync_api import Browser, BrowserContext, Page, Route
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 from tests.operate.events.test_flows import write_flows
 
 Axe = pytest.importorskip(

@@ -8,8 +8,8 @@ import pytest
 
 from postroom import Run, cancel_event, flow, notify_flow, queue_json_publish
 from postroom.cli.main import main
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.testing.room import Room
 from tests.operate.events.test_flows import write_flows
 

@@ -23,7 +23,7 @@ from postroom.operate.health.problems import Problem
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests import forked
-from tests.consumer.stage import ROOT, Stage
+from tests.core.consumer.stage import ROOT, Stage
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from postroom.base.wire.message import Message
 from postroom.brokers.connect import connect
 from postroom.cli.supervise.output import Output
 from postroom.cli.verbs import typed
-from postroom.runtime.runtime import override
+from postroom.core.runtime.runtime import override
 from testbed.waiting import PATIENCE
 from tests.project import Project
 

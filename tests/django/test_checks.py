@@ -282,7 +282,7 @@ def test_a_factory_that_is_not_discovered_is_named(tmp_path: Path) -> None:
 
 
 def test_consumers_find_the_jobs_and_tasks_of_an_app(tmp_path: Path) -> None:
-    names = "from postroom.queues import registry; sys.exit(' '.join(registry.assignments()))"
+    names = "from postroom.core.queues import registry; sys.exit(' '.join(registry.assignments()))"
     _, told = Site(tmp_path, SCATTERED).python("-c", f"import sys, postroom.django.project; {names}")
     assert {"github", "in_tasks", "indirect", "in_models", "in_signals"} <= set(told.split())
     assert not {"in_views", "lazy", "wrapped"} & set(told.split())

@@ -95,7 +95,7 @@ def test_its_url_needs_no_relay_either(shop: Shop, database: Database, postgres_
 def test_a_publish_is_a_row_of_the_transaction(shop: Shop) -> None:
     said = shop.runs(
         """
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 def ready():
     return broker().figures("invites").ready
 with transaction.atomic():
@@ -141,8 +141,8 @@ def test_a_delayed_event_is_due_by_the_servers_clock(shop: Shop) -> None:
 def test_an_entry_of_a_stream_is_part_of_the_transaction_too(shop: Shop) -> None:
     said = shop.runs(
         """
-from postroom.runtime.runtime import broker
-from postroom.publish.publish import send
+from postroom.core.runtime.runtime import broker
+from postroom.core.publish.publish import send
 from postroom.base.wire.message import Message, new_id
 first = broker().newest("things.stream").message.id
 event = Message(new_id(), b"1", {}, 0.0)
@@ -331,7 +331,7 @@ def test_the_url_has_the_connection_settings(shop: Shop, database: Database) -> 
     )
     said = shop.runs(
         """
-from postroom.runtime.runtime import current
+from postroom.core.runtime.runtime import current
 url_of_database = current().configuration.url_of_database
 for alias in "login", "socket", "hosts", "service":
     print(url_of_database(f"database:{alias}")[0])
@@ -350,7 +350,7 @@ import pytest
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from postroom import queue_json_publish
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 from postroom.testing import PostroomMixin
 from postroom.base.wire.message import Message, new_id
 

@@ -425,7 +425,7 @@ call_command("migrate", verbosity=0)
 from postroom import Queue, queue_json_publish
 from postroom.errors import OutboxError
 from postroom.operate.events.outbox import look
-from postroom.relay.sources import sources
+from postroom.core.relay.sources import sources
 try:
     with transaction.atomic():
         queue_json_publish(Queue("mails", int), 1)

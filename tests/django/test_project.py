@@ -426,7 +426,7 @@ def test_relative_paths_start_at_base_dir_or_beside_the_settings_package(site: S
     settings.write_text("from conf.settings import *\ndel BASE_DIR\n")
     code = (
         "import django; django.setup()\n"
-        "from postroom.runtime.runtime import settings\n"
+        "from postroom.core.runtime.runtime import settings\n"
         "print(settings().broker, settings().publish_timeout)"
     )
     with_base = site.python("-c", code, env={"DJANGO_SETTINGS_MODULE": "conf.settings"})

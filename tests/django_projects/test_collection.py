@@ -41,7 +41,7 @@ def test_every_test_function_in_the_repository_is_collected(pytestconfig: pytest
     }
     assert len(written) > 1000
     # The conformance suite of databases is collected in each module that imports it.
-    suite = "tests/runtime/database_conformance.py"
+    suite = "tests/core/runtime/database_conformance.py"
     collected |= {(suite, name) for file, name in collected if file.endswith("_conformance.py")}
     assert written - collected == set()
 

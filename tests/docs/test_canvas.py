@@ -9,7 +9,7 @@ import celery
 import pytest
 
 from postroom import Run, StepFailed, flow, queue_json_publish
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from postroom.testing.room import Room
 
 from .pages import ROOT

@@ -12,7 +12,7 @@ from postroom.base.settings import SETTINGS
 from postroom.base.wire import headers
 from postroom.cli.main import add_common_arguments, verb_module
 from postroom.cli.verbs import VERBS
-from postroom.queues.assign import assign_queue
+from postroom.core.queues.assign import assign_queue
 
 from .pages import ROOT
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
 

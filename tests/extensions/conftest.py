@@ -1,5 +1,5 @@
-"""These tests run whole consumers, as those in ``tests/consumer`` do."""
+"""These tests run whole consumers, as those in ``tests/core/consumer`` do."""
 
-from tests.consumer.conftest import stage
+from tests.core.consumer.conftest import stage
 
 __all__ = ["stage"]

@@ -20,9 +20,9 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.base.wire.headers import TRACEBACK
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 

@@ -14,12 +14,12 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Bury, Drop, EventStatus, RetryRule, Run, current_event, flow, job, notify_flow
+from postroom.core.runtime.runtime import override
 from postroom.errors import BrokerError, JobFailed, PostroomError, ResultTimeout
 from postroom.extensions.results import outcomes
-from postroom.runtime.runtime import override
 from postroom.sqlalchemy import bind
 from testbed.waiting import PATIENCE
-from tests.consumer.conftest import anywhere
+from tests.core.consumer.conftest import anywhere
 
 __all__ = ["anywhere"]
 

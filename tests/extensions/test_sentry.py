@@ -1,6 +1,6 @@
 """An event that is given up is reported to Sentry's SDK, if the application has started it."""
 
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 QUEUES = ("plain", "threads", "tasks", "batch")
 

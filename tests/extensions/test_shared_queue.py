@@ -19,7 +19,7 @@ from postroom import (
 from postroom.errors import DeclarationError, JobFailed, PostroomError, ResultTimeout, WrongPayload
 from postroom.sqlalchemy import bind, current_session
 from testbed.waiting import PATIENCE
-from tests.consumer.conftest import anywhere, stage
+from tests.core.consumer.conftest import anywhere, stage
 
 __all__ = ["anywhere", "stage"]
 

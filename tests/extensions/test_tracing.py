@@ -9,7 +9,7 @@ import pytest
 
 from testbed.waiting import PATIENCE
 from testbed.written import whole_lines
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 
 @pytest.fixture

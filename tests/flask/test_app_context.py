@@ -17,12 +17,12 @@ from postroom import (
     queue_json_publish,
     queue_json_publish_many,
 )
+from postroom.core.runtime import runtime
 from postroom.flask import init_app
-from postroom.runtime import runtime
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
-from tests.consumer.conftest import stage
-from tests.consumer.stage import Stage
+from tests.core.consumer.conftest import stage
+from tests.core.consumer.stage import Stage
 
 __all__ = ["stage"]
 

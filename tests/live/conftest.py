@@ -11,9 +11,9 @@ from postroom import configure
 from postroom.base.wire.message import new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.core.runtime import runtime
 from postroom.live.server import LiveServer
 from postroom.live.token import issue
-from postroom.runtime import runtime
 from testbed.rabbit import RabbitNode, free_ports
 from testbed.waiting import PATIENCE
 

@@ -27,12 +27,12 @@ from postroom import (
 )
 from postroom.base.wire.headers import CANCELS
 from postroom.base.wire.message import Message
+from postroom.core.runtime import runtime
 from postroom.errors import NotPublished, PostroomError
 from postroom.live import revoke
 from postroom.live.from_browsers import PUBLISHER, Refused
 from postroom.live.outcomes import tell_publishers
 from postroom.live.token import issue
-from postroom.runtime import runtime
 from postroom.testing.room import Room
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually

@@ -10,11 +10,11 @@ from playwright.sync_api import Browser, BrowserContext, Page
 
 from postroom import Queue, send_event
 from postroom.base.wire.headers import CANCELS
+from postroom.core.runtime import runtime
 from postroom.live import revoke
 from postroom.live.send import EVENTS
 from postroom.live.token import own_audience
 from postroom.live.window import position_of
-from postroom.runtime import runtime
 from testbed.waiting import PATIENCE
 from tests.live.conftest import Server, token
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from postroom import configure
+from postroom.core.runtime import runtime
 from postroom.live.page import UNKNOWN, USABLE, position
-from postroom.runtime import runtime
 
 
 def test_the_position_of_one_test_does_not_reach_the_next(own_registry, tmp_path: Path, monkeypatch) -> None:

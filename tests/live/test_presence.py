@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from postroom import Queue
+from postroom.core.runtime import runtime
 from postroom.live import presence
-from postroom.runtime import runtime
 from testbed.waiting import PATIENCE
 
 

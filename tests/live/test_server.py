@@ -10,10 +10,10 @@ import pytest
 
 from postroom import asend_event
 from postroom.base.wire.message import Message, new_id
+from postroom.core.publish.publish import deliver
 from postroom.live import revoke
 from postroom.live.send import REVOKED, revoke_session
 from postroom.live.token import issue
-from postroom.publish.publish import deliver
 from testbed.live_client import LiveClient, Reload, Transport, Unauthorized
 from testbed.waiting import PATIENCE
 from tests.live.conftest import ELSEWHERE, SECRET, Server, token

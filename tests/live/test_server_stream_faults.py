@@ -13,9 +13,9 @@ import pytest
 
 from postroom import asend_event, configure
 from postroom.base.wire.message import new_id
+from postroom.core.runtime import runtime
 from postroom.errors import BrokerError
 from postroom.live.send import EVENTS
-from postroom.runtime import runtime
 from testbed.live_client import LiveClient, Reload, Transport
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode

@@ -5,11 +5,11 @@ from base64 import urlsafe_b64encode
 
 import pytest
 
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
 from postroom.live.page import token
 from postroom.live.token import BadToken, check, issue, own_audience
-from postroom.queues.queue import Queue
-from postroom.runtime import runtime
 
 SECRET = "a secret of at least 32 characters"
 

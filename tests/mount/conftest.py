@@ -8,7 +8,7 @@ import pytest
 
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 
 class Site:

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import Browser
 
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 from tests.mount.conftest import Site
 
 

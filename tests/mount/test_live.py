@@ -10,12 +10,12 @@ from playwright.sync_api import Browser
 
 from postroom import configure, send_event
 from postroom.base.system.threads import in_background
+from postroom.core.runtime import runtime
 from postroom.live import revoke
 from postroom.mount.live_server import STREAM_LIFETIME
-from postroom.runtime import runtime
 from testbed.live_client import LiveClient
 from testbed.waiting import PATIENCE, eventually
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 from tests.live.test_server import take
 from tests.mount.conftest import Site
 

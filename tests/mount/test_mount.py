@@ -27,7 +27,7 @@ from werkzeug.test import Client
 
 from postroom import Queue, assign_queue, configure, queue_json_publish, send_event
 from postroom.mount import mount_dashboard, mount_live
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 
 configure(publish_timeout=7)
 ORDERS = Queue("orders", str)

@@ -10,14 +10,14 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.session import Delivery
-from postroom.consumer.metrics import Metrics
-from postroom.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
-from postroom.history.store import store_of
+from postroom.core.consumer.metrics import Metrics
+from postroom.core.consumer.metrics_records import MAX_NAMES, OTHER_NAMES
+from postroom.core.history.store import store_of
 from postroom.operate.health import prometheus
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 
 @pytest.fixture

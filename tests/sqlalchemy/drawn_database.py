@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, make_transient_to_detached, mapped_column
 
 from postroom import configure
+from postroom.core.relay import background_relay
 from postroom.errors import PostroomError
-from postroom.relay import background_relay
 from postroom.sqlalchemy import create_tables
 from testbed.postgres import Postgres
 from testbed.waiting import PATIENCE, eventually

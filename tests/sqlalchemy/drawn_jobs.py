@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from postroom import Queue, queue_json_publish
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from testbed.waiting import PATIENCE
 from tests import forked
 from tests.project import eventually

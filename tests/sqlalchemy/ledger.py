@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from postroom import aqueue_json_publish, queue_json_publish
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from postroom.sqlalchemy import bind, create_tables, current_async_session, current_session
 
 DRIVERS = [

@@ -13,8 +13,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import NullPool
 
 from postroom import Queue, configure, queue_json_publish
-from postroom.relay import background_relay
-from postroom.runtime import runtime
+from postroom.core.relay import background_relay
+from postroom.core.runtime import runtime
 from testbed.database import Database
 from testbed.waiting import PATIENCE
 

@@ -3,7 +3,7 @@
 import pytest
 
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 APP = """
 from sqlalchemy import NullPool, create_engine

@@ -10,10 +10,10 @@ from sqlalchemy import create_engine, select
 from sqlalchemy.orm import Session
 
 from postroom import configure
+from postroom.core.relay.sources import sources
+from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
 from postroom.operate.events.outbox import look
-from postroom.relay.sources import sources
-from postroom.runtime import runtime
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from tests.sqlalchemy.shop import Order, Shop, on_postgres, on_sqlite, opened

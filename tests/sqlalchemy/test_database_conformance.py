@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.runtime.database_conformance import *  # noqa: F403
+from tests.core.runtime.database_conformance import *  # noqa: F403
 from tests.sqlalchemy.ledger import DRIVERS, Ledger, ledger_on, servers  # noqa: F401
 
 

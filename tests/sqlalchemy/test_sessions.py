@@ -21,8 +21,8 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from postroom import acancel_event, aqueue_json_publish, around_publish, cancel_event, configure, job
+from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.runtime import runtime
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from testbed.waiting import PATIENCE, eventually

@@ -30,10 +30,10 @@ from postroom import (
     flow,
     queue_json_publish,
 )
+from postroom.core.queues import registry
+from postroom.core.runtime import runtime
+from postroom.core.runtime.extension import Extension
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import registry
-from postroom.runtime import runtime
-from postroom.runtime.extension import Extension
 from postroom.sqlalchemy import bind, current_async_session, current_session
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
@@ -251,7 +251,7 @@ def test_so_is_that_of_flask(app: Ledger) -> None:
 def test_events_reach_the_outbox_with_the_real_commit(app: Ledger, monkeypatch: pytest.MonkeyPatch) -> None:
     seen = []
     monkeypatch.setattr(
-        "postroom.relay.background_relay.of_process.put",
+        "postroom.core.relay.background_relay.of_process.put",
         lambda *_: seen.append(len(app.sql("SELECT * FROM postroom_outbox"))),
     )
     sent = Queue("sent", int)
@@ -396,7 +396,7 @@ def test_wherever_a_time_limit_strikes(app: Ledger) -> None:
 
         def trace(frame: FrameType, *_: object) -> None:
             module = frame.f_globals.get("__name__", "")
-            if module == "postroom.outbox.after_commit":
+            if module == "postroom.core.outbox.after_commit":
                 return  # an earlier test may have installed its listener, which the pool calls without any protection
             if module.startswith(("postroom.", "contextlib")) and next(calls) == strike:
                 raise TimeLimitReached("here")

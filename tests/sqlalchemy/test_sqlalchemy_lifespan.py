@@ -3,8 +3,8 @@
 import pytest
 
 from testbed.waiting import PATIENCE
-from tests.consumer.conftest import stage
-from tests.consumer.stage import Stage
+from tests.core.consumer.conftest import stage
+from tests.core.consumer.stage import Stage
 
 __all__ = ["stage"]
 

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import NullPool, create_engine, inspect
 
 from postroom.brokers.connect import connect
+from postroom.core.outbox.tables import TABLES
 from postroom.errors import PostroomError
-from postroom.outbox.tables import TABLES
 from postroom.sqlalchemy import create_tables
 from testbed.database import Database
 

@@ -27,8 +27,8 @@ from postroom import (
     queue_json_publish,
     send_event,
 )
-from postroom.outbox.tables import statements
-from postroom.runtime import runtime
+from postroom.core.outbox.tables import statements
+from postroom.core.runtime import runtime
 from postroom.testing.room import Room
 from testbed.database import Database
 

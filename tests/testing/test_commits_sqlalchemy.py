@@ -24,8 +24,8 @@ from postroom import (
     flow,
     queue_json_publish,
 )
+from postroom.core.runtime import runtime
 from postroom.flask import init_app
-from postroom.runtime import runtime
 from postroom.sqlalchemy import bind, current_async_session, current_session
 from postroom.testing import faults
 from postroom.testing.room import Room

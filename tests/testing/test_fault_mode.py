@@ -20,9 +20,9 @@ from postroom import (
     queue_json_publish_many,
     queue_json_request,
 )
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.drained import Drained
 from postroom.testing.fault_mode import Dealt

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from postroom import Queue, aqueue_json_publish, assign_queue, queue_json_publish
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from postroom.testing import PostroomMixin
 from postroom.testing.drained import Drained
 

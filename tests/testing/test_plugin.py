@@ -25,10 +25,10 @@ from postroom import (
     queue_json_publish_many,
 )
 from postroom.base.wire.message import Message
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.live import send_event
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker, settings
 from postroom.testing.drain import NotConsumed
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room, open_room
@@ -279,7 +279,7 @@ def test_an_interrupt_is_never_counted(postroom: Room) -> None:
 def test_the_plugin_loads_nothing_until_it_is_used() -> None:
     code = (
         "import sys, postroom.testing.plugin\n"
-        "loaded = {'postroom.testing.room', 'postroom.consumer.inline', 'asyncio', 'django'} & set(sys.modules)\n"
+        "loaded = {'postroom.testing.room', 'postroom.core.consumer.inline', 'asyncio', 'django'} & set(sys.modules)\n"
         "sys.exit(repr(loaded) if loaded else 0)"
     )
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

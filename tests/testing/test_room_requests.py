@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import pytest
 
 from postroom import Queue, Retry, aqueue_json_request, assign_queue, queue_json_publish, queue_json_request
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.errors import NoReply, RequestFailed
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 

@@ -20,8 +20,8 @@ from postroom import queue_json_publish, queue_json_publish_many
 django.setup()
 
 from benchmarks.apps.till.queues import published, relayed  # noqa: E402
-from postroom.relay.drain import drain as drain_window  # noqa: E402
-from postroom.relay.sources import sources  # noqa: E402
+from postroom.core.relay.drain import drain as drain_window  # noqa: E402
+from postroom.core.relay.sources import sources  # noqa: E402
 
 REST = 0.02
 DRAINS = 3

@@ -20,7 +20,7 @@ from msgspec import Struct
 from benchmarks.result import Result, progress
 from benchmarks.scene import ROOT, Scene, kill, scene, until
 from postroom.base.wire.message import Message, new_id
-from postroom.outbox.connection import write
+from postroom.core.outbox.connection import write
 from testbed.postgres import Postgres
 from testbed.proxy import Proxy
 from testbed.swallow import Swallower

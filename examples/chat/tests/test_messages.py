@@ -4,8 +4,8 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from postroom import queue_json_publish
+from postroom.core.publish.cancel import apublish_cancellation
 from postroom.live.token import check
-from postroom.publish.cancel import apublish_cancellation
 from teams.models import Channel, Message, Team
 from teams.queues import Written, message_sender
 

@@ -3,8 +3,8 @@
 from celery import Celery
 from celery.app.utils import find_app
 
+from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError
-from postroom.runtime.runtime import current
 
 from . import backend_extension, beat
 from .doctor import Doctor

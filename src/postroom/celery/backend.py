@@ -9,10 +9,10 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
+from postroom.core.publish.uncommitted import uncommitted
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
-from postroom.publish.uncommitted import uncommitted
 
 from . import result_rows as rows
 from .chords import Chord

@@ -8,12 +8,12 @@ from celery import Celery
 from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, problem
+from postroom.core.queues.signals import Drop
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.database import HOW_TO_GIVE
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.runtime import current
 from postroom.extensions.results.results import results, results_beside
-from postroom.queues.signals import Drop
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.database import HOW_TO_GIVE
-from postroom.runtime.extension import Extension, Handler
-from postroom.runtime.runtime import current
 
 from .chords import is_duplicate
 from .result_rows import QUEUE

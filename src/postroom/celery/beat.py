@@ -23,14 +23,14 @@ from kombu.utils import json
 from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, warning
+from postroom.core.queues.assign import assign_queue
+from postroom.core.queues.discovery import celery_queue
+from postroom.core.queues.schedule_times import Schedule, Tick, schedule_of
+from postroom.core.queues.signals import Drop
+from postroom.core.runtime.attempt import Attempt, current_event
+from postroom.core.runtime.extension import Extension, Handler, PlannedSchedule
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
-from postroom.queues.assign import assign_queue
-from postroom.queues.discovery import celery_queue
-from postroom.queues.schedule_times import Schedule, Tick, schedule_of
-from postroom.queues.signals import Drop
-from postroom.runtime.attempt import Attempt, current_event
-from postroom.runtime.extension import Extension, Handler, PlannedSchedule
-from postroom.runtime.runtime import current
 
 from .message import TaskMessage, body_of, headers_of
 

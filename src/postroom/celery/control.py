@@ -18,10 +18,10 @@ from kombu.utils.functional import maybe_list
 from postroom.base.policy.report import WorkerReport
 from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import EventState, MissingQueue
+from postroom.core.queues.discovery import celery_queue
+from postroom.core.relay import background_relay
+from postroom.core.runtime.runtime import broker, current, publish_timeout
 from postroom.operate.health.listing import in_broker
-from postroom.queues.discovery import celery_queue
-from postroom.relay import background_relay
-from postroom.runtime.runtime import broker, current, publish_timeout
 
 from . import revocations
 from .message import TaskMessage, body_of, headers_of, properties_of

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from postroom.runtime.runtime import current
+from postroom.core.runtime.runtime import current
 
 
 def apply_settings() -> None:

@@ -18,8 +18,8 @@ from postroom.base.settings import CELERY_PREFIX
 from postroom.base.url import masked
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.finding import Finding, ok, problem, warning
-from postroom.queues import registry
-from postroom.runtime.extension import Extension
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension
 
 from .queues import priorities
 

@@ -10,9 +10,9 @@ from celery.utils.time import rate
 
 from postroom.base.settings import CELERY_PREFIX
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.queues.assign import AssignQueue
-from postroom.runtime.extension import ConsumerMoment, Extension, Prefork
-from postroom.runtime.runtime import current
+from postroom.core.queues.assign import AssignQueue
+from postroom.core.runtime.extension import ConsumerMoment, Extension, Prefork
+from postroom.core.runtime.runtime import current
 
 from . import beat
 from .message import TaskMessage

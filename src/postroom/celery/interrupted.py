@@ -12,8 +12,8 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 from postroom.base.policy import blame
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.queues import exception_text
-from postroom.queues.signals import Bury
+from postroom.core.queues import exception_text
+from postroom.core.queues.signals import Bury
 
 from .backend import Backend
 from .queues import MAX_RUNS

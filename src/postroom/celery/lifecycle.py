@@ -13,8 +13,8 @@ from celery.utils.nodenames import default_nodename
 
 from postroom.base.settings import CELERY_PREFIX
 from postroom.base.text.log_lines import Escaping
-from postroom.executor.worker_log import WorkerLog
-from postroom.runtime.extension import ConsumerMoment
+from postroom.core.executor.worker_log import WorkerLog
+from postroom.core.runtime.extension import ConsumerMoment
 
 
 class Lifecycle:

@@ -9,9 +9,9 @@ from kombu.exceptions import OperationalError
 
 from postroom.base.formatting import counted
 from postroom.base.url import masked_url
+from postroom.core.queues.discovery import celery_queue
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.move import Moved
-from postroom.queues.discovery import celery_queue
 
 from .publishing import publish_task, publishing_app
 from .queues import names

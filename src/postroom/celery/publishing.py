@@ -12,8 +12,8 @@ from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.publish.publish import headers_of, message_of, seconds_of
-from postroom.runtime.runtime import current
+from postroom.core.publish.publish import headers_of, message_of, seconds_of
+from postroom.core.runtime.runtime import current
 
 from . import transactions
 from .application import find

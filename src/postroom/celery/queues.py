@@ -10,9 +10,9 @@ from celery.app.routes import MapRoute
 from kombu.common import Broadcast
 
 from postroom.base.wire.message import MAX_BODY_BYTES
-from postroom.queues.discovery import celery_queue
-from postroom.queues.queue import Queue
-from postroom.runtime.runtime import current
+from postroom.core.queues.discovery import celery_queue
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.runtime import current
 
 from .message import TaskMessage
 

@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from postroom.core.runtime.attempt import running
+from postroom.core.runtime.runtime import broker
 from postroom.extensions.results.results import results
 from postroom.extensions.results.retrying import retry_while_unavailable
-from postroom.runtime.attempt import running
-from postroom.runtime.runtime import broker
 
 QUEUE: Final = "celery-results"
 MAX_KEY_LENGTH: Final = 128

@@ -25,12 +25,12 @@ from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.shared_log import read_record
+from postroom.core.queues.signals import Drop
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.runtime import Runtime, broker, current, publish_timeout
 from postroom.errors import BrokerError
-from postroom.queues.signals import Drop
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.extension import Extension, Handler
-from postroom.runtime.runtime import Runtime, broker, current, publish_timeout
 
 from . import interrupted
 from .message import TaskMessage, body_of, headers_of

@@ -5,10 +5,10 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.wire.message import Message
-from postroom.publish.publish import send
-from postroom.publish.uncommitted import uncommitted
-from postroom.runtime.database import Uncommitted
-from postroom.runtime.runtime import current
+from postroom.core.publish.publish import send
+from postroom.core.publish.uncommitted import uncommitted
+from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.runtime import current
 
 _bodies: Final[WeakKeyDictionary[Uncommitted, bytes]] = WeakKeyDictionary()
 """The tasks that wait for a commit. An entry ends with its transaction."""

@@ -16,9 +16,9 @@ from kombu.exceptions import OperationalError
 from kombu.transport import memory, virtual
 
 from postroom.brokers.base import Figures, MissingQueue
+from postroom.core.queues.discovery import celery_queue
+from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
-from postroom.queues.discovery import celery_queue
-from postroom.runtime.runtime import broker
 
 from .django_setup import apply_settings
 from .publishing import publish_task, publishing_app

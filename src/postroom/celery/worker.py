@@ -17,9 +17,9 @@ from kombu.serialization import prepare_accept_content
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.queues import exception_text
-from postroom.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
-from postroom.runtime.attempt import Attempt, current_attempt
+from postroom.core.queues import exception_text
+from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
+from postroom.core.runtime.attempt import Attempt, current_attempt
 
 from . import async_tasks, interrupted
 from .message import TaskMessage, body_of, headers_of, properties_of

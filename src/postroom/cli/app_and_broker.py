@@ -9,8 +9,8 @@ from typing import Any
 from postroom.base.settings import DJANGO, Settings
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
+from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.runtime import runtime
 
 from .errors import UsageError
 
@@ -45,8 +45,8 @@ def broker_for(args: Any) -> Broker:
     _configure_log()
     current = settings_for(args)
     if current.app is not None:
+        from postroom.core.queues import unused_broker
         from postroom.operate.import_application import load
-        from postroom.queues import unused_broker
 
         load(current.app)
         current = runtime.settings()

@@ -16,12 +16,12 @@ from msgspec import structs
 from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import Bounds, CheckState, Level
 from postroom.base.text.printable import safe, show
+from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.health import run_checks
 from postroom.operate.health.problems import Problem, ProblemFinder, not_checked, of_policies
 from postroom.operate.health.run_checks import CheckResult, Measure, Status, worst_first
 from postroom.operate.import_application import load
-from postroom.runtime.runtime import connect, settings
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError

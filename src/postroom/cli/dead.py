@@ -17,8 +17,8 @@ from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
+from postroom.core.queues.dead_letter import Letter, letter
 from postroom.operate.events import dead
-from postroom.queues.dead_letter import Letter, letter
 
 from .app_and_broker import broker_for, broker_with_queue
 from .errors import UsageError

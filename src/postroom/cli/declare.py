@@ -10,18 +10,18 @@ from typing import Any
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import CANCELLED
-from postroom.consumer.metrics_records import METRICS
-from postroom.consumer.schedule_publisher import stream_of
+from postroom.core.consumer.metrics_records import METRICS
+from postroom.core.consumer.schedule_publisher import stream_of
+from postroom.core.history.store import UNRECORDED
+from postroom.core.history.stream import STREAM as HISTORY
+from postroom.core.queues import registry
+from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
-from postroom.history.store import UNRECORDED
-from postroom.history.stream import STREAM as HISTORY
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, REVOKED
 from postroom.operate.events.audit import AUDIT
 from postroom.operate.health.alerts import STREAM
 from postroom.operate.queue_names import check
-from postroom.queues import registry
-from postroom.runtime.runtime import settings
 
 from .app_and_broker import broker_for
 

@@ -11,8 +11,8 @@ from postroom.base.formatting import first_line, moment, payload, payload_fields
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.core.history.attempt import Attempt
 from postroom.errors import PostroomError
-from postroom.history.attempt import Attempt
 from postroom.operate.events.story import Story, locate, story, without_queue
 from postroom.operate.queue_names import check
 

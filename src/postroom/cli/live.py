@@ -9,8 +9,8 @@ import signal
 from contextlib import suppress
 from typing import Any
 
+from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import PostroomError, SettingsError
-from postroom.runtime.runtime import broker, settings
 
 from .app_and_broker import application_for
 from .input import address, url

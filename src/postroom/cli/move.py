@@ -13,11 +13,11 @@ from postroom.base.settings import names_database
 from postroom.base.text.printable import safe, show
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
+from postroom.core.queues.discovery import load_celery
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import PostroomError
 from postroom.operate.events.move import move
-from postroom.queues.discovery import load_celery
-from postroom.runtime import runtime
-from postroom.runtime.runtime import connect, settings
 
 from .app_and_broker import broker_for
 from .output import Progress

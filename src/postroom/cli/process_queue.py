@@ -5,14 +5,14 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.settings import DEFAULT_GRACE
-from postroom.queues.discovery import celery_queue
+from postroom.core.queues.discovery import celery_queue
 
 from .app_and_broker import application_for
 from .errors import UsageError
 from .input import add_pool_size, address, pool_flags, seconds, up_to
 
 if TYPE_CHECKING:
-    from postroom.consumer.choice import Choice
+    from postroom.core.consumer.choice import Choice
 
 KILL_AFTER = 8.0
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
@@ -97,15 +97,15 @@ def run(args: Any) -> int:
     from .log import log_to_stderr
 
     if args.worker_num is not None:
-        from postroom.queues.class_attributes import WORKER_NUM
+        from postroom.core.queues.class_attributes import WORKER_NUM
 
         os.environ[WORKER_NUM] = str(args.worker_num)
     hear_signals()
     style = log_to_stderr(args.json, args.verbose)
     each = args.each or sys.stdout.isatty()
     if args.in_process:
-        from postroom.consumer import in_process
-        from postroom.executor import worker_log
+        from postroom.core.consumer import in_process
+        from postroom.core.executor import worker_log
         from postroom.operate.import_application import load
 
         restore_python_path()
@@ -115,8 +115,8 @@ def run(args: Any) -> int:
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
 
-    from postroom.consumer.consumer import Options, consume
-    from postroom.consumer.pool_size import PoolSize, cores
+    from postroom.core.consumer.consumer import Options, consume
+    from postroom.core.consumer.pool_size import PoolSize, cores
 
     grace = DEFAULT_GRACE if args.grace is None else args.grace
     kill_after = min(KILL_AFTER, grace) if args.kill_after is None else args.kill_after

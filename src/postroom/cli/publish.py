@@ -9,11 +9,11 @@ from typing import Any
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
 from postroom.base.wire.codec import BadBody, parse
+from postroom.core.publish.publish import message_of, queue_json_publish, queue_json_publish_many
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
 from postroom.errors import PostroomError, PublishError, WrongPayload
 from postroom.operate.queue_names import check
-from postroom.publish.publish import message_of, queue_json_publish, queue_json_publish_many
-from postroom.queues import registry
-from postroom.queues.queue import Queue
 
 from .app_and_broker import broker_for
 from .errors import UsageError

@@ -6,8 +6,8 @@ from typing import Any
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.core.queues import registry
 from postroom.operate.events.purge import purge, purge_dead
-from postroom.queues import registry
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
 from .errors import UsageError

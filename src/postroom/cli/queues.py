@@ -11,6 +11,8 @@ from postroom.base.policy.checks import CheckState, working
 from postroom.base.text.printable import json_line, safe, show
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
+from postroom.core.outbox.database import Waiting
+from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.outbox import look
@@ -18,8 +20,6 @@ from postroom.operate.health.figures import of_listed
 from postroom.operate.health.listing import ListedQueue, Listing, listing, with_flows
 from postroom.operate.health.run_checks import declared_bounds, judged
 from postroom.operate.queue_names import overdue
-from postroom.outbox.database import Waiting
-from postroom.relay.sources import sources
 
 from .app_and_broker import broker_for
 from .output import table

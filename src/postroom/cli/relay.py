@@ -25,8 +25,8 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     app = application_for(args)
     from postroom.base.system.child_processes import hear_signals
+    from postroom.core.relay.sources import sources
     from postroom.operate.import_application import load
-    from postroom.relay.sources import sources
 
     from .log import log_to_stderr
 
@@ -45,7 +45,7 @@ def run(args: Any) -> None:
             database.create_tables()
             database.close()
         return
-    from postroom.relay.relay import relay
+    from postroom.core.relay.relay import relay
 
     # Signals write into a pipe, because a handler must not take a lock that the interrupted thread may hold.
     reader, writer = os.pipe()

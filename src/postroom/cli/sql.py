@@ -8,10 +8,10 @@ from typing import Any
 
 from postroom.base.settings import DJANGO
 from postroom.base.url import namespace_of
+from postroom.core.outbox.dialect import SQLALCHEMY_VENDORS
+from postroom.core.runtime.runtime import settings
 from postroom.operate.deploy.sql import statements
 from postroom.operate.import_application import load
-from postroom.outbox.dialect import SQLALCHEMY_VENDORS
-from postroom.runtime.runtime import settings
 
 from .app_and_broker import settings_for
 from .errors import UsageError

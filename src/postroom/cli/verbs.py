@@ -3,7 +3,7 @@
 import re
 
 from postroom.base.settings import DJANGO
-from postroom.runtime.runtime import current
+from postroom.core.runtime.runtime import current
 
 VERBS = {
     "process_queue": "run the workers of queues until SIGTERM",

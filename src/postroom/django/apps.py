@@ -14,9 +14,9 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
 from postroom.base.wire.message import Message
+from postroom.core.queues.discovery import job_modules, load_celery, load_submodule
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
-from postroom.queues.discovery import job_modules, load_celery, load_submodule
-from postroom.runtime.runtime import current
 
 from . import database_broker, manage
 from .connection_pools import connection_pools

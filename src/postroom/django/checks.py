@@ -19,17 +19,17 @@ from django.utils.module_loading import import_string
 from postroom.base.policy.checks import unrelayed
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
+from postroom.core.queues import registry
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.discovery import job_modules, load_celery, load_submodule
+from postroom.core.queues.schedule_doubts import doubt
+from postroom.core.relay.sources import Source
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.events.outbox import read
 from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
 from postroom.operate.import_application import what_and_where
-from postroom.queues import registry
-from postroom.queues.assign import Assignment
-from postroom.queues.discovery import job_modules, load_celery, load_submodule
-from postroom.queues.schedule_doubts import doubt
-from postroom.relay.sources import Source
-from postroom.runtime import runtime
-from postroom.runtime.runtime import connect, settings
 
 from . import manage
 from .inbox import Inbox

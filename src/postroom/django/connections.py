@@ -27,9 +27,9 @@ from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
 from postroom.base.wire.event import Event
-from postroom.queues.middleware import ConsumeMiddleware
-from postroom.runtime import drivers, statements
-from postroom.runtime.extension import Handler
+from postroom.core.queues.middleware import ConsumeMiddleware
+from postroom.core.runtime import drivers, statements
+from postroom.core.runtime.extension import Handler
 
 from . import idle_connections
 from .wrapper_state import WrapperState

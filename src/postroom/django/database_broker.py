@@ -18,9 +18,9 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from postroom.base.url import in_namespace
 from postroom.brokers.base import Broker
 from postroom.brokers.transactions import ConnectionTarget, Transactions
+from postroom.core.runtime.runtime import connect, current, override, settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.django_guard import in_a_test
-from postroom.runtime.runtime import connect, current, override, settings
 
 _INSTEAD: Final = {
     "sqlite": 'write "sqlite:///postroom.db", which is a file of its own',

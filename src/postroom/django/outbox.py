@@ -14,18 +14,18 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 from postroom.base.wire.message import Message
 from postroom.brokers.mounts import trouble
 from postroom.brokers.transactions import ConnectionTarget
+from postroom.core.outbox.database import Database, MissingTables
+from postroom.core.outbox.dialect import Dialect
+from postroom.core.outbox.row_count import row_count
+from postroom.core.outbox.rows import Transaction, insert, insert_cancellation, place_of
+from postroom.core.publish.publish import surrounded
+from postroom.core.relay import background_relay
+from postroom.core.relay.drain import publish_rows
+from postroom.core.relay.in_order import cancel_in_order, publish_in_order
+from postroom.core.relay.sources import Source, set_for_now
+from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.runtime import current, publish_timeout
 from postroom.errors import OutboxError, PostroomError
-from postroom.outbox.database import Database, MissingTables
-from postroom.outbox.dialect import Dialect
-from postroom.outbox.row_count import row_count
-from postroom.outbox.rows import Transaction, insert, insert_cancellation, place_of
-from postroom.publish.publish import surrounded
-from postroom.relay import background_relay
-from postroom.relay.drain import publish_rows
-from postroom.relay.in_order import cancel_in_order, publish_in_order
-from postroom.relay.sources import Source, set_for_now
-from postroom.runtime.database import Uncommitted
-from postroom.runtime.runtime import current, publish_timeout
 
 from . import database_broker
 from .read_only import is_read_only

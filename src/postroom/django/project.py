@@ -11,8 +11,8 @@ import django
 from django.apps import apps
 from django.conf import settings
 
+from postroom.core.queues import declaring
 from postroom.errors import SettingsError
-from postroom.queues import declaring
 
 from . import manage
 from .apps import import_workers

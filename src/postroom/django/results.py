@@ -6,9 +6,9 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
 from postroom.base.system import threads
+from postroom.core.outbox.dialect import RESULTS, Dialect
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
-from postroom.outbox.dialect import RESULTS, Dialect
 
 from .connections import close_or_warn
 from .inbox import execute

@@ -11,10 +11,10 @@ from django.apps import apps
 from django.conf import settings
 from django.urls import get_resolver
 
-from postroom.queues import registry
-from postroom.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
-from postroom.queues.project import is_library, of_workers
-from postroom.runtime.runtime import current
+from postroom.core.queues import registry
+from postroom.core.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
+from postroom.core.queues.project import is_library, of_workers
+from postroom.core.runtime.runtime import current
 
 
 class Declared(NamedTuple):

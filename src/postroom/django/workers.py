@@ -2,8 +2,8 @@
 
 from django.db import transaction
 
+from postroom.core.runtime.runtime import settings
 from postroom.live.outcomes import tell_publishers
-from postroom.runtime.runtime import settings
 
 if settings().live_queues is not None:
     tell_publishers(transaction.atomic)

@@ -8,8 +8,8 @@ import sys
 
 from postroom.base.settings import Settings
 from postroom.brokers.base import Broker
+from postroom.core.runtime.extension import Extension
 from postroom.errors import SettingsError
-from postroom.runtime.extension import Extension
 
 
 class DjangoGuard(Extension):

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, T
 
 from postroom.base.text.guesses import METHODS, argument_hint, no_method, option_hint
 from postroom.base.wire.message import Header
-from postroom.errors import PostroomError, WrongPayload
-from postroom.publish.at_call import coroutine_function, in_callers_transaction
-from postroom.publish.publish import (
+from postroom.core.publish.at_call import coroutine_function, in_callers_transaction
+from postroom.core.publish.publish import (
     aqueue_json_publish,
     aqueue_json_publish_many,
     queue_json_publish,
     queue_json_publish_many,
     refuse_async,
 )
-from postroom.queues.queue import Queue
+from postroom.core.queues.queue import Queue
+from postroom.errors import PostroomError, WrongPayload
 
 P = ParamSpec("P")
 

@@ -9,10 +9,10 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.publish.publish import refuse_on_a_loop
-from postroom.queues import registry
-from postroom.queues.queue import Queue, QueueLike
-from postroom.runtime.runtime import broker, current
+from postroom.core.publish.publish import refuse_on_a_loop
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue, QueueLike
+from postroom.core.runtime.runtime import broker, current
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow

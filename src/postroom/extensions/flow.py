@@ -8,13 +8,13 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 from msgspec import structs
 
 from postroom.base.system.annotations import signature, type_hint
+from postroom.core.queues import registry
+from postroom.core.queues.assign import AssignQueue, Options, assign_queue
+from postroom.core.queues.declaring import declares, here, name_after, refuse
+from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
+from postroom.core.queues.retry_rule import RetryRule
+from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
-from postroom.queues import registry
-from postroom.queues.assign import AssignQueue, Options, assign_queue
-from postroom.queues.declaring import declares, here, name_after, refuse
-from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
-from postroom.queues.retry_rule import RetryRule
-from postroom.runtime.attempt import current_attempt
 
 from .enqueuer import Enqueuer, PublishOptions, hint_for_call
 from .flows import signals, steps

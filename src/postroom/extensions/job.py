@@ -10,13 +10,13 @@ from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_a
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.decodable import trouble
+from postroom.core.queues.assign import assign_queue
+from postroom.core.queues.declaring import here, name_after, refuse
+from postroom.core.queues.queue import Queue, QueueOptions
+from postroom.core.queues.retry_rule import RetryRule
+from postroom.core.queues.schedule_times import Missed, Schedule
+from postroom.core.queues.signals import Bury
 from postroom.errors import DeclarationError
-from postroom.queues.assign import assign_queue
-from postroom.queues.declaring import here, name_after, refuse
-from postroom.queues.queue import Queue, QueueOptions
-from postroom.queues.retry_rule import RetryRule
-from postroom.queues.schedule_times import Missed, Schedule
-from postroom.queues.signals import Bury
 
 from .enqueuer import Enqueuer, PublishOptions, check_names
 from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker

@@ -11,15 +11,15 @@ from msgspec import structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, id_for_job
+from postroom.core.queues import registry
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.discovery import NAME_THE_FACTORY
+from postroom.core.queues.signals import Drop, Retry
+from postroom.core.runtime.attempt import Attempt, running
+from postroom.core.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
+from postroom.core.runtime.extension import CancelRequest, Extension, Handler
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
-from postroom.queues import registry
-from postroom.queues.assign import Assignment
-from postroom.queues.discovery import NAME_THE_FACTORY
-from postroom.queues.signals import Drop, Retry
-from postroom.runtime.attempt import Attempt, running
-from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
-from postroom.runtime.extension import CancelRequest, Extension, Handler
-from postroom.runtime.runtime import current
 
 log = logging.getLogger("postroom")
 

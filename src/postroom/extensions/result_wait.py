@@ -12,12 +12,12 @@ from typing import Any, Final
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
+from postroom.core.publish.uncommitted import uncommitted
+from postroom.core.queues import registry
+from postroom.core.queues.queue import STEPS_SUFFIX, Queue
+from postroom.core.runtime.attempt import running
+from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
-from postroom.publish.uncommitted import uncommitted
-from postroom.queues import registry
-from postroom.queues.queue import STEPS_SUFFIX, Queue
-from postroom.runtime.attempt import running
-from postroom.runtime.runtime import broker, current
 
 from .event_status import EventStatus, known_status
 from .flows.signals import has_flow

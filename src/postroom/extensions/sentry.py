@@ -12,8 +12,8 @@ from typing import Any
 from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.queues import registry
-from postroom.runtime.extension import Extension
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension
 
 log = logging.getLogger("postroom")
 

@@ -11,12 +11,12 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.base.wire import headers as h
+from postroom.core.queues.assign import Assignment, AssignQueue, Options, assignment_of
+from postroom.core.queues.declaring import here, name_after
+from postroom.core.queues.queue import Queue, QueueOptions, only_named
+from postroom.core.runtime.attempt import current_attempt
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
-from postroom.queues.assign import Assignment, AssignQueue, Options, assignment_of
-from postroom.queues.declaring import here, name_after
-from postroom.queues.queue import Queue, QueueOptions, only_named
-from postroom.runtime.attempt import current_attempt
-from postroom.runtime.runtime import current
 
 _OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
 """The options of ``Queue`` that each job may set for itself."""

@@ -13,8 +13,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
-from postroom.queues.middleware import ConsumeMiddleware
-from postroom.queues.signals import Drop, Retry
+from postroom.core.queues.middleware import ConsumeMiddleware
+from postroom.core.queues.signals import Drop, Retry
 
 
 class Tracing(ConsumeMiddleware):

@@ -6,10 +6,10 @@ from typing import Any
 
 from flask import Flask, current_app, has_app_context
 
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.extension import Extension, Handler
-from postroom.runtime.runtime import current
 
 
 def init_app(app: Flask) -> None:

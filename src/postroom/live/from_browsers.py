@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from postroom.core.publish.cancel import apublish_cancellation
+from postroom.core.publish.publish import aqueue_json_publish
 from postroom.errors import BrokerError, PostroomError, WrongPayload
-from postroom.publish.cancel import apublish_cancellation
-from postroom.publish.publish import aqueue_json_publish
 
 from .token import Claims
 

@@ -9,11 +9,11 @@ from typing import Any, Final
 from postroom.base.system.threads import start
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Headers
+from postroom.core.publish.publish import send
+from postroom.core.queues.dead_letter import on_buried
+from postroom.core.queues.middleware import around_consume
+from postroom.core.queues.signals import Drop
 from postroom.errors import BrokerError
-from postroom.publish.publish import send
-from postroom.queues.dead_letter import on_buried
-from postroom.queues.middleware import around_consume
-from postroom.queues.signals import Drop
 
 from .from_browsers import PUBLISHER
 from .send import EVENTS, message_of

@@ -11,10 +11,10 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.system.threads import apart, start
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.runtime import Runtime, broker, current, settings
 from postroom.errors import PostroomError, SettingsError
-from postroom.queues import registry
-from postroom.queues.queue import Queue
-from postroom.runtime.runtime import Runtime, broker, current, settings
 
 from .send import EVENTS
 from .token import issue

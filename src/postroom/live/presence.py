@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from postroom.core.publish.publish import aqueue_json_publish
+from postroom.core.queues import registry
 from postroom.errors import PostroomError
-from postroom.publish.publish import aqueue_json_publish
-from postroom.queues import registry
 
 QUEUE: Final = "presence"
 LOOK_EVERY: Final = 1.0  # seconds

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
+from postroom.core.publish.at_call import joins_at_call
+from postroom.core.publish.publish import asend, refuse_async, refuse_on_a_loop, send
 from postroom.errors import PostroomError, WrongPayload
-from postroom.publish.at_call import joins_at_call
-from postroom.publish.publish import asend, refuse_async, refuse_on_a_loop, send
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"

@@ -10,8 +10,8 @@ import msgspec
 
 from postroom.base.settings import PARSERS
 from postroom.base.system.threads import in_background, new_lock, patched_by_gevent
+from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
-from postroom.runtime import runtime
 
 from .route import Request, Response, plain
 from .users import id_of, logged_in

@@ -18,12 +18,12 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from postroom.base.system import threads
+from postroom.core.runtime import runtime
 from postroom.live import from_browsers, heartbeat
 from postroom.live.connections import Kind
 from postroom.live.from_browsers import Refused
 from postroom.live.hub import BROKER_LOST, RECONNECT, STOPS, Hub
 from postroom.live.token import COOKIE, Claims
-from postroom.runtime import runtime
 
 from .route import Request, Response, plain
 

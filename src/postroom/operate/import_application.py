@@ -3,8 +3,8 @@
 import traceback
 from types import ModuleType
 
+from postroom.core.queues import discovery
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import discovery
 
 
 def load(app: str) -> ModuleType:

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from postroom.brokers.transactions import ConnectionTarget
+from postroom.core.outbox.dialect import OUTBOX
+from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
-from postroom.outbox.dialect import OUTBOX
-from postroom.runtime.runtime import current, settings
 
 from .internals import binds_of, engines_by_app
 from .writes import writes_of

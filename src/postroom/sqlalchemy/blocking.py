@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from sqlalchemy.orm import Session
 
-from postroom.outbox.lending import transaction_threads
-from postroom.runtime import statements
+from postroom.core.outbox.lending import transaction_threads
+from postroom.core.runtime import statements
 
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet

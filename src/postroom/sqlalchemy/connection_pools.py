@@ -5,8 +5,8 @@ from typing import Final
 
 from sqlalchemy import QueuePool
 
+from postroom.core.runtime.database import ConnectionPool
 from postroom.errors import SettingsError
-from postroom.runtime.database import ConnectionPool
 
 from .binding import Binding
 

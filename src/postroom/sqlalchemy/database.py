@@ -15,17 +15,17 @@ from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, ResultsTable
+from postroom.core.outbox.database import Database
+from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
+from postroom.core.publish.publish import deliver, surrounded
+from postroom.core.relay.in_order import cancel_in_order, publish_in_order
+from postroom.core.relay.sources import Source
+from postroom.core.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.runtime import current
+from postroom.core.runtime.statements import call_on_thread
 from postroom.errors import DeclarationError, PostroomError, SettingsError
 from postroom.live.send import EVENTS
-from postroom.outbox.database import Database
-from postroom.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
-from postroom.publish.publish import deliver, surrounded
-from postroom.relay.in_order import cancel_in_order, publish_in_order
-from postroom.relay.sources import Source
-from postroom.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
-from postroom.runtime.extension import Extension, Handler
-from postroom.runtime.runtime import current
-from postroom.runtime.statements import call_on_thread
 
 from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions
 from .binding import Binding

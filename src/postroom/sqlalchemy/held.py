@@ -28,11 +28,11 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.base.system.threads import start
 from postroom.brokers import process_hooks
+from postroom.core.outbox.connection import join
+from postroom.core.outbox.rows import Transaction
+from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.runtime import current
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
-from postroom.outbox.connection import join
-from postroom.outbox.rows import Transaction
-from postroom.runtime.database import Uncommitted
-from postroom.runtime.runtime import current
 
 from . import sessions, unbound_app
 from .binding import Binding

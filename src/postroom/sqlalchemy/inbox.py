@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
 
+from postroom.core.outbox.dialect import Dialect, vendor_of
+from postroom.core.outbox.rows import Transaction
+from postroom.core.queues.signals import Retry
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
-from postroom.outbox.dialect import Dialect, vendor_of
-from postroom.outbox.rows import Transaction
-from postroom.queues.signals import Retry
-from postroom.runtime.runtime import current
 
 from . import held
 from .binding import Binding

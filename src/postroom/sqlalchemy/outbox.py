@@ -7,14 +7,14 @@ from typing import Final
 from sqlalchemy import URL
 from sqlalchemy.exc import SQLAlchemyError
 
+from postroom.core.outbox import tables
+from postroom.core.outbox.database import Database
+from postroom.core.outbox.dialect import OUTBOX, SQLALCHEMY_VENDORS
+from postroom.core.outbox.rows import Transaction
+from postroom.core.relay import background_relay
+from postroom.core.relay.sources import Source, opened_with
+from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, SettingsError
-from postroom.outbox import tables
-from postroom.outbox.database import Database
-from postroom.outbox.dialect import OUTBOX, SQLALCHEMY_VENDORS
-from postroom.outbox.rows import Transaction
-from postroom.relay import background_relay
-from postroom.relay.sources import Source, opened_with
-from postroom.runtime.runtime import current
 
 from .binding import Binding
 from .tables import create_tables

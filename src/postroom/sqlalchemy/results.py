@@ -5,9 +5,9 @@ from typing import Any
 
 from sqlalchemy import Connection, exc
 
+from postroom.core.outbox.dialect import Dialect, vendor_of
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
-from postroom.outbox.dialect import Dialect, vendor_of
 
 from .binding import Binding
 from .shared_transaction import current_transaction

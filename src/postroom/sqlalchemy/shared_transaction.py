@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
+from postroom.core.outbox.connection import OWN_STATEMENT
 from postroom.errors import DeclarationError, PostroomError
-from postroom.outbox.connection import OWN_STATEMENT
 
 from .binding import Binding
 from .internals import BorrowedConnection, intercept_connections, is_autocommit

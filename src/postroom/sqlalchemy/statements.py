@@ -8,9 +8,9 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
+from postroom.core.outbox.dialect import code_of
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
-from postroom.outbox.dialect import code_of
-from postroom.runtime.runtime import current
 
 from .binding import Binding
 from .internals import in_greenlet

@@ -7,9 +7,9 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 
 from postroom.brokers.sqlite.schema import APPLICATION
+from postroom.core.outbox import tables
+from postroom.core.outbox.dialect import vendor_of
 from postroom.errors import PostroomError
-from postroom.outbox import tables
-from postroom.outbox.dialect import vendor_of
 
 from .writes import BOOKKEEPING
 

@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from postroom.outbox.after_commit import wake_now
+from postroom.core.outbox.after_commit import wake_now
 
 from . import event_sessions, held, internals
 from .blocking import call_blocking

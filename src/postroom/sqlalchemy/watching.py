@@ -14,8 +14,8 @@ from sqlalchemy import Connection, Engine, NullPool, Pool, SingletonThreadPool, 
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from postroom.runtime import drivers
-from postroom.runtime.statements import Watch, current_scope
+from postroom.core.runtime import drivers
+from postroom.core.runtime.statements import Watch, current_scope
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
 _WATCH: Final = "postroom.watch"

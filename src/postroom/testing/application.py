@@ -4,8 +4,8 @@ import sys
 from contextvars import Context, copy_context
 
 from postroom.base.settings import DJANGO
-from postroom.queues import discovery
-from postroom.runtime.runtime import settings
+from postroom.core.queues import discovery
+from postroom.core.runtime.runtime import settings
 
 
 def django_is_used() -> bool:

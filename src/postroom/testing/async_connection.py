@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from postroom.runtime.worker_loop import WorkerLoop
+from postroom.core.runtime.worker_loop import WorkerLoop
 from postroom.sqlalchemy.internals import new_greenlet
 
 T = TypeVar("T")

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from postroom.outbox.rows import Row, Transaction
-from postroom.publish.publish import deliver
-from postroom.runtime.runtime import broker
-from postroom.runtime.worker_loop import awaited_here
+from postroom.core.outbox.rows import Row, Transaction
+from postroom.core.publish.publish import deliver
+from postroom.core.runtime.runtime import broker
+from postroom.core.runtime.worker_loop import awaited_here
 
 from .application import django_is_used
 from .commits_driver import PostgreSQLWatcher, SQLiteWatcher

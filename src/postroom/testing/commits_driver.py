@@ -14,7 +14,7 @@ from functools import cache
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from postroom.outbox.rows import Transaction
+from postroom.core.outbox.rows import Transaction
 
 from .write import Write
 

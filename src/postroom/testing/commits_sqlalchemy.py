@@ -15,9 +15,9 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from postroom.core.outbox.rows import Transaction
+from postroom.core.runtime.worker_loop import WorkerLoop, awaiting
 from postroom.errors import PostroomError
-from postroom.outbox.rows import Transaction
-from postroom.runtime.worker_loop import WorkerLoop, awaiting
 from postroom.sqlalchemy.binding import Binding
 from postroom.sqlalchemy.internals import all_sessions, connections_of, in_greenlet, is_autocommit
 

@@ -10,21 +10,21 @@ from msgspec import structs
 from postroom.base.policy.verdict import FailureKind, Moment
 from postroom.brokers.memory import MemoryBroker, QueuedEvent
 from postroom.brokers.session import Delivery
-from postroom.consumer.in_flight import InFlightEvent
-from postroom.consumer.inline import InlineConsumer, InlineOutcome
-from postroom.consumer.log import Log
-from postroom.consumer.queue_state import QueueState
+from postroom.core.consumer.in_flight import InFlightEvent
+from postroom.core.consumer.inline import InlineConsumer, InlineOutcome
+from postroom.core.consumer.log import Log
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.executor.executor import declaration_of
+from postroom.core.executor.failure import Undecodable
+from postroom.core.executor.protocol import Failed, QueueDeclaration
+from postroom.core.executor.runner import QueueRunner
+from postroom.core.queues import registry
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.queue import SIGNALS_SUFFIX, Throttle
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import current
+from postroom.core.runtime.worker_loop import current_loop
 from postroom.errors import PostroomError
-from postroom.executor.executor import declaration_of
-from postroom.executor.failure import Undecodable
-from postroom.executor.protocol import Failed, QueueDeclaration
-from postroom.executor.runner import QueueRunner
-from postroom.queues import registry
-from postroom.queues.assign import Assignment
-from postroom.queues.queue import SIGNALS_SUFFIX, Throttle
-from postroom.runtime.extension import Extension
-from postroom.runtime.runtime import current
-from postroom.runtime.worker_loop import current_loop
 
 from .drained import Drained
 from .fault_mode import Faults

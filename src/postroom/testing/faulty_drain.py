@@ -2,10 +2,10 @@
 
 from postroom.base.policy.blame import blame
 from postroom.base.policy.verdict import Bury, after_crash
-from postroom.consumer.in_flight import InFlightEvent
-from postroom.consumer.inline import InlineOutcome
-from postroom.consumer.queue_state import QueueState
-from postroom.executor.protocol import Failed
+from postroom.core.consumer.in_flight import InFlightEvent
+from postroom.core.consumer.inline import InlineOutcome
+from postroom.core.consumer.queue_state import QueueState
+from postroom.core.executor.protocol import Failed
 
 from .drain import Drain
 from .fault_mode import Faults

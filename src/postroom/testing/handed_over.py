@@ -4,9 +4,9 @@ such a transaction has committed, and no relay runs in a test."""
 from collections.abc import Sequence
 from contextlib import closing
 
-from postroom.outbox.rows import Row
-from postroom.relay.drain import publish_rows
-from postroom.relay.sources import sources
+from postroom.core.outbox.rows import Row
+from postroom.core.relay.drain import publish_rows
+from postroom.core.relay.sources import sources
 
 MAX_ROWS = 10_000
 

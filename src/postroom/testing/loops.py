@@ -12,9 +12,9 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from postroom.base.system.threads import into
-from postroom.executor.callers_loop import CallersLoop, cancel_other_tasks
-from postroom.runtime.runtime import current
-from postroom.runtime.worker_loop import WorkerLoop, awaiting, current_loop
+from postroom.core.executor.callers_loop import CallersLoop, cancel_other_tasks
+from postroom.core.runtime.runtime import current
+from postroom.core.runtime.worker_loop import WorkerLoop, awaiting, current_loop
 
 from .application import django_is_used
 

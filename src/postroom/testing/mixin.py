@@ -4,7 +4,7 @@ import unittest
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from postroom.queues.queue import QueueLike
+    from postroom.core.queues.queue import QueueLike
 
     from .drained import Drained
     from .room import LiveEvent, Outcome, Room

@@ -16,14 +16,14 @@ from postroom.base.wire.headers import RUNNER, name_of, text
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.memory import MemoryBroker
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue, QueueLike
+from postroom.core.runtime.attempt import running
+from postroom.core.runtime.runtime import CHILD_OF_A_TEST, Runtime, current, override, swap
 from postroom.errors import NoReply, PostroomError, SettingsError
 from postroom.live.outcomes import OUTCOME
 from postroom.live.send import EVENTS, LATEST, REVOKED, TO
 from postroom.live.token import own_audience
-from postroom.queues import registry
-from postroom.queues.queue import Queue, QueueLike
-from postroom.runtime.attempt import running
-from postroom.runtime.runtime import CHILD_OF_A_TEST, Runtime, current, override, swap
 
 from .application import load_workers, worker_context
 from .commits import Commits

@@ -3,7 +3,7 @@
 import itertools
 from collections.abc import Sequence
 
-from postroom.outbox.rows import Row
+from postroom.core.outbox.rows import Row
 
 _order = itertools.count(1)
 

@@ -9,9 +9,9 @@ from types import ModuleType
 import pytest
 
 import postroom
+from postroom.core.queues import discovery
+from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError, WrongPayload
-from postroom.queues import discovery
-from postroom.runtime import runtime
 from postroom.testing.room import Room, open_room
 
 DEFERRED = pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.14 defers annotations")

@@ -8,7 +8,7 @@ import pytest
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress, event_of
 from postroom.base.wire.message import Message, created, new_id
-from postroom.runtime.attempt import current_event, current_events
+from postroom.core.runtime.attempt import current_event, current_events
 
 
 def test_an_event_has_the_publishers_headers_alone() -> None:

@@ -12,7 +12,7 @@ import pytest
 from postroom.base.wire.message import Message, new_id
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 pytestmark = pytest.mark.rabbitmq
 

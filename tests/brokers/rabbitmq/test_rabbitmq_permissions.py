@@ -32,7 +32,7 @@ from tests import forked
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.rabbitmq.test_rabbitmq import Recorder, consuming
 from tests.brokers.rabbitmq.test_shards import ready_in_shards
-from tests.consumer.stage import ROOT, Stage
+from tests.core.consumer.stage import ROOT, Stage
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -21,7 +21,7 @@ from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import message, new_queue
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -19,7 +19,7 @@ from testbed import rabbit
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests import forked
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 ROOT = Path(__file__).resolve().parents[3]
 

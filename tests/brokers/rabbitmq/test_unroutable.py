@@ -15,11 +15,11 @@ from postroom.brokers.rabbitmq import delays, unroutable
 from postroom.brokers.rabbitmq.amqp.connection import Channel, Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime import runtime
 from postroom.errors import UnknownQueue
 from postroom.operate.health.run_checks import declared_bounds, of_queues, read
 from postroom.operate.queue_names import check
-from postroom.queues.queue import Queue
-from postroom.runtime import runtime
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer

@@ -1,6 +1,6 @@
 import pytest
 
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from tests.extensions.flows.effects import broken, effects
 
 

@@ -2,7 +2,7 @@
 
 from postroom import Bury, event_status, queue_json_publish
 from postroom.brokers.base import SweepAction
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 
 effects = []
 broken = set()

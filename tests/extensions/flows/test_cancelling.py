@@ -15,10 +15,10 @@ from postroom import (
     notify_flow,
     queue_json_publish,
 )
+from postroom.core.queues import registry
+from postroom.core.runtime.runtime import broker, current
 from postroom.extensions.flows.signals import cancel_now
 from postroom.extensions.flows.store import FlowStore
-from postroom.queues import registry
-from postroom.runtime.runtime import broker, current
 from tests.extensions.flows.effects import do, effects
 
 

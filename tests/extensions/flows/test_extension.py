@@ -1,9 +1,9 @@
 """A flow works whichever modules a process has imported, and costs other queues nothing."""
 
 from postroom import Queue, Run, assign_queue, cancel_event, event_status, flow, notify_flow, queue_json_publish
-from postroom.executor.executor import declare
-from postroom.executor.protocol import Start
-from postroom.runtime import runtime
+from postroom.core.executor.executor import declare
+from postroom.core.executor.protocol import Start
+from postroom.core.runtime import runtime
 from postroom.testing.room import Room
 
 

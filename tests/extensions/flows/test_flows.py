@@ -27,12 +27,12 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.brokers.base import SweepAction
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
 from postroom.operate.events.purge import cancel, purge, purge_dead
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 done: list[str] = []

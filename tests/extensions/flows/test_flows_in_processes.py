@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 from postroom import Progress, cancel_event, event_status, list_flows, notify_flow, queue_json_publish
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import override
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import override
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 APP = "tests.apps.flows"
 

@@ -12,8 +12,8 @@ import pytest
 from postroom import cancel_event, event_status, list_flows, notify_flow, rewind_flow
 from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
+from postroom.core.runtime.runtime import broker
 from postroom.operate.events.flow_details import look
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 
 RELEASED = json.loads((Path(__file__).parent / "released.json").read_text())

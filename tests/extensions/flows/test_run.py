@@ -22,11 +22,11 @@ from postroom import (
     queue_json_publish,
     rewind_flow,
 )
+from postroom.core.runtime.runtime import broker, current
 from postroom.errors import DeclarationError
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import StepState
-from postroom.runtime.runtime import broker, current
 from tests.extensions.flows.effects import broken, do, effects, requeue, result_of
 
 

@@ -17,7 +17,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.cli.explain import paragraph
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE, eventually
-from tests.consumer.stage import children
+from tests.core.consumer.stage import children
 from tests.forked import Process
 from tests.project import Project
 

@@ -3,8 +3,8 @@
 from postroom import Queue, configure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.core.runtime import runtime
 from postroom.operate.events.dead import replace
-from postroom.runtime import runtime
 
 
 def test_an_urgent_event_is_urgent_with_another_payload() -> None:

@@ -18,12 +18,12 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import EventState
 from postroom.brokers.connect import connect
 from postroom.brokers.session import Delivery
-from postroom.history.recorder import WRITE_INTERVAL, Kept, Recorder
-from postroom.history.store import HistoryStore, store_of
+from postroom.core.history.recorder import WRITE_INTERVAL, Kept, Recorder
+from postroom.core.history.store import HistoryStore, store_of
+from postroom.core.runtime.runtime import broker
 from postroom.operate.events.contents import kept_rows
 from postroom.operate.events.erase import erase
 from postroom.operate.events.search import Query, search
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE, eventually
 from tests.project import PATIENT_FLUSH, Project

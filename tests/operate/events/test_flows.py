@@ -25,6 +25,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError, UnknownQueue
 from postroom.extensions.flows.machine import Buried, Delivered, Suspends
 from postroom.extensions.flows.record import Suspension
@@ -34,8 +36,6 @@ from postroom.operate.events import flows
 from postroom.operate.events.flow_details import Step, look, outcome
 from postroom.operate.events.flows import Flow
 from postroom.operate.health.listing import ListedQueue, Listing, with_flows
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 from postroom.testing.room import Room
 from testbed.waiting import eventually
 

@@ -12,10 +12,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
+from postroom.core.runtime import runtime
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events.move import move
-from postroom.runtime import runtime
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import messages

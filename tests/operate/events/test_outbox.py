@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from postroom.base.wire.message import Message, new_id
-from postroom.outbox.connection import write
+from postroom.core.outbox.connection import write
 from testbed.supervisord import Supervisord
 from testbed.waiting import PATIENCE
 from testbed.waiting import eventually as awaited

@@ -12,10 +12,10 @@ from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.segments import GapRow
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import store_of
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import ResultState
-from postroom.history.attempt import Attempt
-from postroom.history.store import store_of
 from postroom.operate.events import actions
 from postroom.operate.events.search import Query, search
 from postroom.operate.events.story import story

@@ -22,16 +22,16 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.stream import Entry
+from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.operate.health import alerts
 from postroom.operate.health.alert_checker import Checker, Findings
 from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
 from postroom.operate.health.alert_messages import AlertMessage, send
 from postroom.operate.health.problems import Problem
-from postroom.runtime.runtime import settings
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
-from tests.consumer.stage import ROOT, Stage
+from tests.core.consumer.stage import ROOT, Stage
 
 HASTY = """
 import os, sys

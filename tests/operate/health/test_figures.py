@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from postroom import Queue, queue_figures, queue_json_publish, queue_json_publish_many
+from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.runtime import runtime
 from postroom.testing.room import Room
 
 from .test_listing import Patchy

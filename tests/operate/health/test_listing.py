@@ -11,12 +11,12 @@ from postroom.base.policy.report import WorkerReport
 from postroom.brokers.base import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
+from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import Outbox
 from postroom.operate.health.listing import listing
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.run_checks import ALL_CONSUMERS
-from postroom.outbox.database import Waiting
 
 
 class Patchy(MemoryBroker):

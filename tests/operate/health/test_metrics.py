@@ -13,11 +13,11 @@ from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.connect import connect
 from postroom.brokers.memory import MemoryBroker
 from postroom.brokers.session import Delivery
-from postroom.consumer import metrics, metrics_records
+from postroom.core.consumer import metrics, metrics_records
 from postroom.errors import NotPublished
 from postroom.operate.health.metrics import MetricsReader
 from testbed.waiting import PATIENCE
-from tests.consumer.stage import Stage
+from tests.core.consumer.stage import Stage
 
 
 @pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])

@@ -11,9 +11,9 @@ from benchmarks.soaks.chaos.history import ADA, History, Publish, State
 from benchmarks.soaks.chaos.plan import SIMULATED
 from postroom import event_status, list_flows, queue_figures
 from postroom.base.wire.headers import NAME
+from postroom.core.history.store import store_of
+from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
-from postroom.history.store import store_of
-from postroom.runtime.runtime import broker
 
 from . import workers  # noqa: F401 - event_status must know which workers keep results
 from .commands import CommandFailedError, dead_letters, search, search_for

@@ -5,7 +5,7 @@ import sqlite3
 import sys
 
 from postroom.cli.main import main
-from postroom.runtime.runtime import current
+from postroom.core.runtime.runtime import current
 from testbed.simulation import kernel
 
 LEAK = 1_000_000

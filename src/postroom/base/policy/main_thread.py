@@ -1,7 +1,7 @@
 """Guesses from an error's text whether a worker needs the main thread of its process.
 
 The guess may give a queue its own executor, which is harmless. It never decides whether an event runs again:
-``executor/main_thread.py`` does that.
+``core/executor/main_thread.py`` does that.
 """
 
 import re

@@ -11,13 +11,13 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.system.child_processes import python
+from postroom.core.queues import registry
+from postroom.core.queues.discovery import NAME_THE_FACTORY
+from postroom.core.queues.project import is_own
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import settings
 from postroom.errors import DeclarationError, PostroomError
 from postroom.operate.import_application import load
-from postroom.queues import registry
-from postroom.queues.discovery import NAME_THE_FACTORY
-from postroom.queues.project import is_own
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import settings
 
 TIMEOUT = 60.0
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.formatting import count, span
-from postroom.consumer.metrics_records import Outcomes
+from postroom.core.consumer.metrics_records import Outcomes
 from postroom.operate.health.metrics import MetricsReader
 
 HEIGHT: Final = 100

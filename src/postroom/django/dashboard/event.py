@@ -10,7 +10,7 @@ from django.urls import reverse
 from postroom.base.formatting import moment
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.history.attempt import Attempt
+from postroom.core.history.attempt import Attempt
 from postroom.operate.events import actions, dead
 from postroom.operate.events.search import Query
 from postroom.operate.events.story import story

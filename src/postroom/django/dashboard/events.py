@@ -11,8 +11,8 @@ from postroom.base.policy.error_groups import raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.core.queues.dead_letter import letter
 from postroom.operate.events.search import Hit
-from postroom.queues.dead_letter import letter
 
 PREVIEW_LENGTH: Final = 300
 """Characters of a payload in a list."""

@@ -14,10 +14,10 @@ from django.views.decorators.http import require_http_methods
 
 from postroom.base.formatting import first_line
 from postroom.base.text.printable import safe
+from postroom.core.runtime.runtime import broker
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
 from postroom.operate.events import audit
-from postroom.runtime.runtime import broker
 
 from .without_project import Visitor, render
 

@@ -11,11 +11,11 @@ from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
+from postroom.core.queues.queue import STEPS_SUFFIX
 from postroom.errors import PostroomError
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.purge import purge
 from postroom.operate.queue_names import check
-from postroom.queues.queue import STEPS_SUFFIX
 
 from .chart import PERIODS, charts
 from .consumers import consumer_rows, running_events

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from postroom.consumer.metrics_records import Outcomes
+from postroom.core.consumer.metrics_records import Outcomes
 from postroom.operate.health.metrics import MetricsReader
 
 from .chart import failed, finished, mean_duration, short_span

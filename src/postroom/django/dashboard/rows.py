@@ -14,11 +14,11 @@ from msgspec import Struct, structs
 from postroom.base.formatting import UNKNOWN, count, counted, span
 from postroom.base.policy.checks import CheckState
 from postroom.cli.verbs import by_manage
-from postroom.consumer.metrics_records import Outcomes
+from postroom.core.consumer.metrics_records import Outcomes
+from postroom.core.runtime.runtime import settings as current_settings
 from postroom.operate.health.listing import NOT_MADE, ListedQueue
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import Problem
-from postroom.runtime.runtime import settings as current_settings
 
 from .chart import failed, finished, mean_duration, short_span, sparkline, sum_of
 from .page import may_see_payloads, shown

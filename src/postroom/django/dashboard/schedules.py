@@ -9,10 +9,10 @@ from django.urls import reverse
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
-from postroom.history.attempt import Attempt
-from postroom.history.store import HistoryStore, store_of
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import HistoryStore, store_of
+from postroom.core.runtime.extension import PlannedSchedule
 from postroom.operate.health.schedule_list import planned, publish_now
-from postroom.runtime.extension import PlannedSchedule
 
 from .page import answer, may_change, may_see_payloads, page, record, shown
 from .rows import problem_list

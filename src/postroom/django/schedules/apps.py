@@ -1,6 +1,6 @@
 from django.apps import AppConfig
 
-from postroom.runtime.runtime import current
+from postroom.core.runtime.runtime import current
 
 
 class SchedulesConfig(AppConfig):

@@ -8,9 +8,9 @@ from django.db import DatabaseError
 from postroom.base.wire.message import id_for_job
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, warning
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
-from postroom.queues import registry
-from postroom.runtime.extension import Extension, PlannedSchedule
 
 from .models import Schedule
 

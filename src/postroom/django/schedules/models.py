@@ -6,12 +6,12 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
+from postroom.core.publish.publish import body_of, queue_json_publish
+from postroom.core.queues import registry
+from postroom.core.queues.schedule_doubts import Doubt, doubt
+from postroom.core.queues.schedule_times import Schedule as Times
+from postroom.core.queues.schedule_times import check_timezone, cron, schedule_of
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
-from postroom.publish.publish import body_of, queue_json_publish
-from postroom.queues import registry
-from postroom.queues.schedule_doubts import Doubt, doubt
-from postroom.queues.schedule_times import Schedule as Times
-from postroom.queues.schedule_times import check_timezone, cron, schedule_of
 
 from . import payload_checks
 from .fields import MomentField
@@ -124,7 +124,7 @@ class Schedule(models.Model):
 
     def event_id(self, due: datetime) -> str:
         """Returns the id of the event that is due at this time."""
-        from postroom.consumer.schedule_publisher import event_id  # a web server needs no consumer
+        from postroom.core.consumer.schedule_publisher import event_id  # a web server needs no consumer
 
         return event_id(f"schedule-{self.pk}", due)
 

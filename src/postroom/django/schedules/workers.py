@@ -12,12 +12,12 @@ from functools import cache
 from django.db import DatabaseError, transaction
 
 from postroom.brokers.base import Figures
+from postroom.core.publish.publish import queue_json_publish
+from postroom.core.queues import registry
+from postroom.core.queues.assign import assign_queue
+from postroom.core.queues.schedule_times import MISSED_AFTER, Tick
+from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, OutboxError
-from postroom.publish.publish import queue_json_publish
-from postroom.queues import registry
-from postroom.queues.assign import assign_queue
-from postroom.queues.schedule_times import MISSED_AFTER, Tick
-from postroom.runtime.runtime import broker
 
 from .models import Schedule
 

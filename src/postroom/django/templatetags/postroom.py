@@ -9,12 +9,12 @@ from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
 from postroom.django.event_progress import address, shown
 from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
 from postroom.errors import PostroomError
 from postroom.extensions.event_status import EventStatus
-from postroom.queues import registry
-from postroom.queues.queue import Queue
 
 register = template.Library()
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
+from postroom.core.queues.signals import EventCancelled, TimeLimitReached
+from postroom.core.runtime import statements
+from postroom.core.runtime.attempt import Attempt, running
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
-from postroom.queues.signals import EventCancelled, TimeLimitReached
-from postroom.runtime import statements
-from postroom.runtime.attempt import Attempt, running
-from postroom.runtime.runtime import current
 
 if TYPE_CHECKING:
     import asyncio

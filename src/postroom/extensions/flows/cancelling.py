@@ -8,13 +8,13 @@ from typing import Final
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
+from postroom.core.publish.publish import send
+from postroom.core.queues.queue import SIGNALS_SUFFIX
+from postroom.core.runtime.extension import CancelRequest
+from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
-from postroom.publish.publish import send
-from postroom.queues.queue import SIGNALS_SUFFIX
-from postroom.runtime.extension import CancelRequest
-from postroom.runtime.runtime import broker, current
 
 from . import signals
 from .failure import Failure

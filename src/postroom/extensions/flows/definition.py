@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.core.queues.queue import Queue
+from postroom.core.queues.retry_rule import RetryRule
 from postroom.errors import DeclarationError
-from postroom.queues.queue import Queue
-from postroom.queues.retry_rule import RetryRule
 
 _NAME: Final = re.compile(r"[\w<][\w.<>-]{0,99}")
 

@@ -7,11 +7,11 @@ from functools import cache, partial
 from typing import Any
 
 from postroom.base.system.threads import new_lock
+from postroom.core.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
-from postroom.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
-from postroom.runtime.runtime import current
 
 from .calling import POLL_INTERVAL, call_in_thread
 from .functions import check, is_async, name_of

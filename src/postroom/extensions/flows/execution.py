@@ -17,13 +17,13 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import WrongReply
+from postroom.core.publish.publish import MAX_DELAY, headers_of, message_of
+from postroom.core.queues.signals import EventCancelled, Retry
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, StepFailed
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
-from postroom.publish.publish import MAX_DELAY, headers_of, message_of
-from postroom.queues.signals import EventCancelled, Retry
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.runtime import current
 
 from .definition import Definition, StepOptions
 from .exactly_once import Encoded, check_step, has_committed, in_transaction, result_despite_failure

@@ -8,15 +8,15 @@ from typing import Any
 from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.core.queues import registry
+from postroom.core.queues.signals import Drop
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.extension import CancelRequest, Extension, Handler
+from postroom.core.runtime.runtime import current
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.queues import registry
-from postroom.queues.signals import Drop
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.extension import CancelRequest, Extension, Handler
-from postroom.runtime.runtime import current
 
 from . import cancelling, steps
 from .failure import Failure

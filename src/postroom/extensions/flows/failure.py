@@ -7,10 +7,10 @@ import msgspec
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
+from postroom.core.queues import exception_text
+from postroom.core.queues.retry_rule import RetryRule, rule_for
+from postroom.core.queues.signals import Bury, Signal, TimeLimitReached
 from postroom.errors import StepFailed
-from postroom.queues import exception_text
-from postroom.queues.retry_rule import RetryRule, rule_for
-from postroom.queues.signals import Bury, Signal, TimeLimitReached
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)
 """The exceptions that fail an attempt of a step. Functions written for a command line call ``sys.exit``."""

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from postroom.base.system.annotations import signature, type_hint
+from postroom.core.queues import project
+from postroom.core.queues.signals import NeedsNewerCode
 from postroom.errors import DeclarationError, PostroomError
-from postroom.queues import project
-from postroom.queues.signals import NeedsNewerCode
 
 from .values import ANY, UncheckedType, ValueType, encoded, restored
 

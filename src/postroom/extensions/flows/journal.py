@@ -11,11 +11,11 @@ import msgspec
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.tables.results_thread import ResultsThread
+from postroom.core.queues.signals import Drop, Retry
+from postroom.core.runtime.attempt import Attempt
 from postroom.errors import BrokerError
 from postroom.extensions.results.results import MAX_RETENTION, Row
 from postroom.extensions.results.states import FlowState, StepState
-from postroom.queues.signals import Drop, Retry
-from postroom.runtime.attempt import Attempt
 
 from . import exactly_once, waits
 from .definition import Definition

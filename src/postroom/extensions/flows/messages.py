@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.queues.queue import bounded_key
+from postroom.core.queues.queue import bounded_key
 
 TIMER_PREFIX: Final = "timer-"
 """Begins the id of every ``Timer``."""

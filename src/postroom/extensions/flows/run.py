@@ -7,10 +7,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
 
+from postroom.core.queues.queue import Queue
+from postroom.core.queues.signals import Retry
+from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import StepFailed
-from postroom.queues.queue import Queue
-from postroom.queues.signals import Retry
-from postroom.runtime.attempt import current_attempt
 
 from . import steps
 from .calling import call_in_thread, call_step, call_to_the_end, idempotent, idempotent_async

@@ -9,14 +9,14 @@ import msgspec
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.questions import Cancelling
+from postroom.core.publish.at_call import joins_at_call
+from postroom.core.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
+from postroom.core.queues import registry
+from postroom.core.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
 from postroom.extensions.results.states import ENDED, FlowState, StepState
-from postroom.publish.at_call import joins_at_call
-from postroom.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
-from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import current
 
 from .functions import as_json
 from .machine import Action, Cancel

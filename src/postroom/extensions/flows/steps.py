@@ -18,14 +18,14 @@ from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.base import SweepAction
+from postroom.core.publish.publish import headers_of, message_of, publish_now
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PublishError, WrongPayload
 from postroom.extensions.results.retrying import retry_while_unavailable
 from postroom.extensions.results.states import StepState
-from postroom.publish.publish import headers_of, message_of, publish_now
-from postroom.queues import registry
-from postroom.queues.queue import Queue
-from postroom.runtime.attempt import Attempt
-from postroom.runtime.runtime import broker
 
 from .calling import call_in_thread, call_step, idempotent, idempotent_async
 from .definition import Definition, StepOptions

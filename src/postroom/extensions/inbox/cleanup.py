@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from postroom.base.system.threads import new_lock
-from postroom.outbox.dialect import NOW, Dialect
+from postroom.core.outbox.dialect import NOW, Dialect
 
 log = logging.getLogger("postroom")
 

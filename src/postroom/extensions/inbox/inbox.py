@@ -17,8 +17,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from postroom.outbox.dialect import NOW, Dialect, code_of
-from postroom.queues.signals import Retry
+from postroom.core.outbox.dialect import NOW, Dialect, code_of
+from postroom.core.queues.signals import Retry
 
 from .cleanup import Cleanup, Execute
 

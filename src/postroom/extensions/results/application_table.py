@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from postroom.outbox.dialect import RESULTS
+from postroom.core.outbox.dialect import RESULTS
 
 
 @cache

@@ -7,9 +7,9 @@ from typing import Final, TypeVar
 from postroom.base.policy.retry import backoff
 from postroom.base.system.threads import apart
 from postroom.brokers.base import Refused
+from postroom.core.queues.signals import Retry
+from postroom.core.runtime.attempt import running
 from postroom.errors import BrokerError
-from postroom.queues.signals import Retry
-from postroom.runtime.attempt import running
 
 from .results import Results, results
 

@@ -7,8 +7,8 @@ On PostgreSQL, KEDA asks the database. Its scaler for RabbitMQ cannot tell that 
 import math
 from typing import Any, Final
 
-from postroom.queues import registry
-from postroom.runtime.runtime import broker, settings
+from postroom.core.queues import registry
+from postroom.core.runtime.runtime import broker, settings
 
 from .manifest import Manifest, manifest
 

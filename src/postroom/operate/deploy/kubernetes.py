@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from postroom.core.queues import registry
+from postroom.core.queues.assign import DEFAULT_TIMEOUT
+from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import SettingsError
 from postroom.operate.health import backlog
 from postroom.operate.health.backlog import label
-from postroom.queues import registry
-from postroom.queues.assign import DEFAULT_TIMEOUT
-from postroom.runtime.runtime import broker, settings
 
 from . import keda
 from .manifest import Manifest, as_yaml, manifest

@@ -13,12 +13,12 @@ from msgspec import Struct, structs
 
 from postroom.base.settings import DEFAULT_GRACE, Settings
 from postroom.base.url import masked
+from postroom.core.queues import registry
+from postroom.core.queues.discovery import NAME_THE_FACTORY
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.import_application import load
-from postroom.queues import registry
-from postroom.queues.discovery import NAME_THE_FACTORY
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import connect, settings
 
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""

@@ -13,9 +13,9 @@ from msgspec import Struct, structs
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState, SweepAction
+from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known
-from postroom.queues.queue import SIGNALS_SUFFIX
 
 from . import dead, purge
 from .contents import kept_rows, mark

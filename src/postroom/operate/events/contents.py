@@ -12,10 +12,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import ResultsTable
 from postroom.brokers.stream import STREAM_SUFFIX
+from postroom.core.history.attempt import Attempt
 from postroom.extensions.flows.record import stored_in
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import NOT_ENDED
-from postroom.history.attempt import Attempt
 
 CELERY_RESULTS: Final = "celery-results"
 """Stands in the column ``queue`` of the rows of Celery's result backend."""

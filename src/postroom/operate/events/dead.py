@@ -18,11 +18,11 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, MissingQueue, SweepAction
+from postroom.core.publish.publish import queue_json_publish
+from postroom.core.queues.dead_letter import Letter, letter
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known
-from postroom.publish.publish import queue_json_publish
-from postroom.queues.dead_letter import Letter, letter
 
 from .contents import mark
 

@@ -16,16 +16,16 @@ from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, ResultsTable, SweepAction
+from postroom.core.history.recorder import WRITE_INTERVAL
+from postroom.core.history.store import store_of
+from postroom.core.outbox.database import MissingTables
+from postroom.core.queues.queue import SIGNALS_SUFFIX
+from postroom.core.relay.sources import Source, sources
+from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
 from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
-from postroom.history.recorder import WRITE_INTERVAL
-from postroom.history.store import store_of
 from postroom.operate.queue_names import known
-from postroom.outbox.database import MissingTables
-from postroom.queues.queue import SIGNALS_SUFFIX
-from postroom.relay.sources import Source, sources
-from postroom.runtime.runtime import current, settings
 
 from . import audit, dead, purge
 from .contents import CELERY_RESULTS, PAGE_SIZE, Kept, in_attempt, in_kept, in_message, kept_rows

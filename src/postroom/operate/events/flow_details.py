@@ -13,12 +13,12 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, EventState, Found
+from postroom.core.runtime.runtime import current
 from postroom.extensions.flows.failure import Failure
 from postroom.extensions.flows.fingerprint import source_in
 from postroom.extensions.flows.record import NOTIFIED, Record, stored_in, taken_in
 from postroom.extensions.results.results import Items, Results, Row, results_of
 from postroom.extensions.results.states import StepState
-from postroom.runtime.runtime import current
 
 from .flows import NOT_ENDED, STATES, Flow, StateName, find
 

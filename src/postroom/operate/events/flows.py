@@ -11,6 +11,10 @@ from postroom.base.formatting import first_line, moment
 from postroom.base.text.printable import safe
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
+from postroom.core.publish.publish import refuse_on_a_loop
+from postroom.core.queues import registry
+from postroom.core.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
 from postroom.extensions.flows.machine import Action, Rewind, template
@@ -20,10 +24,6 @@ from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results, Row, results_of
 from postroom.extensions.results.states import FlowState
-from postroom.publish.publish import refuse_on_a_loop
-from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, QueueLike
-from postroom.runtime import runtime
 
 StateName = Literal["dead", "waiting", "running", "sleeping", "done", "cancelled"]
 STATES: Final[dict[FlowState, StateName]] = {

@@ -9,11 +9,11 @@ from msgspec import Struct
 from postroom.base.wire.headers import REPLY_TO, unasked
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import kept_for
 from postroom.extensions.results.results import results_beside, results_of
 from postroom.operate.queue_names import known
-from postroom.queues import registry
 
 JUST_ENDED: Final = 2.0
 """Seconds in which a broker may still count a consumer that has just ended."""

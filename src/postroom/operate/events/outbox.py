@@ -9,9 +9,9 @@ from msgspec import Struct
 
 from postroom.base.system.threads import in_background
 from postroom.brokers import mounts
+from postroom.core.outbox.database import MissingTables, Waiting
+from postroom.core.relay.sources import Source
 from postroom.errors import OutboxError
-from postroom.outbox.database import MissingTables, Waiting
-from postroom.relay.sources import Source
 
 READ_TIMEOUT = 5.0
 """Seconds in which a database must answer."""

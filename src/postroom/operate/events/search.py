@@ -15,15 +15,15 @@ from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, created
 from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import store_of
+from postroom.core.queues import registry
+from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.core.relay.sources import sources
 from postroom.errors import PostroomError
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
-from postroom.history.attempt import Attempt
-from postroom.history.store import store_of
 from postroom.operate.queue_names import known
-from postroom.queues import registry
-from postroom.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
-from postroom.relay.sources import sources
 
 from . import flows
 from .contents import Kept, in_attempt, in_kept, in_message, kept_rows, mark

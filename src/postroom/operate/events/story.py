@@ -11,13 +11,13 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, created, may_be_id
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.brokers.stream import is_stream
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
 from postroom.extensions.results.discarded import is_noted, why_discarded
 from postroom.extensions.results.outcomes import why_not_kept
 from postroom.extensions.results.results import Row, results_beside
 from postroom.extensions.results.states import ResultState
-from postroom.history.attempt import Attempt
-from postroom.history.store import store_of
 from postroom.operate.queue_names import known
 
 from .contents import CELERY_RESULTS

@@ -12,12 +12,12 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.consumer.application_process import ApplicationProcess, serve
+from postroom.core.consumer.application_process import ApplicationProcess, serve
+from postroom.core.executor.protocol import Start
+from postroom.core.queues import registry
+from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, PostroomError
-from postroom.executor.protocol import Start
 from postroom.operate.import_application import load, what_and_where
-from postroom.queues import registry
-from postroom.runtime import runtime
 
 from .problems import Problem, ProblemFinder
 

@@ -20,7 +20,7 @@ from msgspec import Struct
 from postroom.base.formatting import clipped, span
 from postroom.base.settings import DJANGO
 from postroom.base.text.printable import safe
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 
 from .alert_incidents import Alert, Incident, Reason
 

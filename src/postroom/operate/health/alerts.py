@@ -30,7 +30,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.shared_log import read_record
 from postroom.errors import PostroomError
 
 from .alert_checker import Checker, Findings

@@ -6,8 +6,8 @@ import re
 from typing import Final
 
 from postroom.brokers.base import Broker
+from postroom.core.queues import registry
 from postroom.errors import BrokerError
-from postroom.queues import registry
 
 from .listing import ListedQueue, in_broker
 

@@ -17,17 +17,17 @@ from postroom.base.url import masked
 from postroom.base.wire.decodable import trouble
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, problem, warning
+from postroom.core.queues import registry, unused_broker
+from postroom.core.queues.project import packages
+from postroom.core.queues.schedule_doubts import doubt
+from postroom.core.relay.sources import sources
+from postroom.core.runtime import runtime
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import Outbox, look
 from postroom.operate.import_application import load
 from postroom.operate.queue_names import known
-from postroom.queues import registry, unused_broker
-from postroom.queues.project import packages
-from postroom.queues.schedule_doubts import doubt
-from postroom.relay.sources import sources
-from postroom.runtime import runtime
-from postroom.runtime.extension import Extension
-from postroom.runtime.runtime import connect, settings
 
 from .check_texts import SHARED_NEXT, how_long, shared_with
 from .listing import ListedQueue, in_broker

@@ -3,13 +3,13 @@
 from msgspec import Struct, structs
 
 from postroom.base.policy.report import Running
+from postroom.core.publish.publish import refuse_on_a_loop
+from postroom.core.queues import registry
+from postroom.core.queues.queue import QueueLike
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import look
-from postroom.publish.publish import refuse_on_a_loop
-from postroom.queues import registry
-from postroom.queues.queue import QueueLike
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import broker, current
 
 from .listing import NOT_MADE, ListedQueue, listing, with_flows
 

@@ -11,12 +11,12 @@ from postroom.base.policy.checks import longest
 from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.brokers.stream import is_stream
+from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
 from postroom.operate.events import flows
 from postroom.operate.events.outbox import NOTHING, Outbox, by_queue
 from postroom.operate.queue_names import check, known
-from postroom.outbox.database import Waiting
 
 REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""

@@ -1,6 +1,6 @@
 """What the consumers on all hosts have done: numbers since midnight, and of the last hour and day.
 
-The consumers append them to a stream in the broker: see ``consumer/metrics.py``.
+The consumers append them to a stream in the broker: see ``core/consumer/metrics.py``.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import msgspec
 from postroom.base.system.threads import Lock, new_lock, start
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry
-from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
+from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
 from postroom.errors import BrokerError
 
 log = logging.getLogger("postroom")

@@ -6,12 +6,12 @@ from typing import Final
 
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker, Figures
-from postroom.consumer.metrics_records import BOUNDS, Counts, Outcomes
+from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError
 from postroom.operate.events import outbox
 from postroom.operate.events.outbox import Outbox
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import settings
 
 from . import run_checks
 from .listing import ListedQueue, Listing, listing, with_flows

@@ -13,11 +13,11 @@ from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.stream import is_stream
+from postroom.core.queues import registry
+from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.outbox import NOTHING, Outbox, by_queue, look
 from postroom.operate.queue_names import OVERDUE_NEXT, check, known, overdue
-from postroom.queues import registry
-from postroom.relay.sources import sources
 
 from .check_texts import describe
 from .listing import REPORT_TIMEOUT, ListedQueue, Listing, in_broker, with_flows

@@ -3,14 +3,14 @@
 from datetime import UTC, datetime
 
 from postroom.brokers.base import Broker
-from postroom.consumer.schedule_publisher import Kind, Record, stream_of
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
+from postroom.core.consumer.shared_log import read_record
+from postroom.core.publish.publish import queue_json_publish
+from postroom.core.queues import registry
+from postroom.core.queues.schedule_times import Tick
+from postroom.core.runtime.extension import Extension, PlannedSchedule
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, did_you_mean
-from postroom.publish.publish import queue_json_publish
-from postroom.queues import registry
-from postroom.queues.schedule_times import Tick
-from postroom.runtime.extension import Extension, PlannedSchedule
-from postroom.runtime.runtime import current
 
 
 def planned(broker: Broker) -> list[PlannedSchedule]:

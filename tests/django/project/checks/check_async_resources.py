@@ -9,7 +9,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from postroom import BatchWorker, around_consume, assign_queue, lifespan, queue_json_publish
-from postroom.runtime import runtime
+from postroom.core.runtime import runtime
 from postroom.testing.application import load_workers
 from postroom.testing.room import open_room
 

@@ -15,8 +15,8 @@ from postroom import queue_json_publish
 from postroom.base.system.child_processes import PYTHONPATH_BEFORE, restore_python_path
 from postroom.cli import process_queue
 from postroom.cli.main import add_common_arguments
+from postroom.core.runtime.runtime import settings
 from postroom.django.management.light import project_path
-from postroom.runtime.runtime import settings
 from postroom.testing.room import Room
 
 

@@ -13,8 +13,8 @@ from django.urls import get_script_prefix, get_urlconf, set_script_prefix, set_u
 from django.utils import timezone, translation
 
 from postroom import assign_queue, queue_json_publish
+from postroom.core.runtime import runtime
 from postroom.django.connections import keep_caches, with_fresh_connections
-from postroom.runtime import runtime
 from postroom.testing.room import Room
 
 around = contextmanager(with_fresh_connections)

@@ -8,8 +8,8 @@ from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
 from postroom import BatchWorker, Queue, assign_queue, current_event, queue_json_publish, queue_json_publish_many
+from postroom.core.runtime import runtime
 from postroom.django.apps import import_workers
-from postroom.runtime import runtime
 from postroom.testing import PostroomMixin, faults
 from postroom.testing.drained import Drained
 

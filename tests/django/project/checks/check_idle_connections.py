@@ -17,9 +17,9 @@ from django.db.backends.signals import connection_created
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from postroom.core.queues.signals import TimeLimitReached
 from postroom.django import idle_connections
 from postroom.django.connections import close_all, with_fresh_connections
-from postroom.queues.signals import TimeLimitReached
 from testbed.proxy import Proxy
 from testbed.waiting import eventually
 

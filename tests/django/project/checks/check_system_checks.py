@@ -16,8 +16,8 @@ from django.db import connection, connections
 from django.test import modify_settings, override_settings
 from pytest_django import DjangoDbBlocker
 
+from postroom.core.runtime import runtime
 from postroom.django.settings import take_settings
-from postroom.runtime import runtime
 
 
 def check(*words: str) -> str:

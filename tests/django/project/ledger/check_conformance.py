@@ -8,8 +8,8 @@ import pytest
 from django.db import connection, connections
 
 from postroom import queue_json_publish
-from postroom.runtime import runtime
-from tests.runtime.database_conformance import *  # noqa: F403
+from postroom.core.runtime import runtime
+from tests.core.runtime.database_conformance import *  # noqa: F403
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),

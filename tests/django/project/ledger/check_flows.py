@@ -13,6 +13,8 @@ from django.db.backends.signals import connection_created
 
 from postroom import Queue, Run, cancel_event, event_status, flow, idempotency_key, notify_flow, queue_json_publish
 from postroom.base.wire.message import Message, new_id
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.django.models import Result
 from postroom.errors import DeclarationError, PostroomError
 from postroom.extensions.flows import exactly_once
@@ -21,8 +23,6 @@ from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events import flows
 from postroom.operate.events.flow_details import look
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 from postroom.testing import faults
 from postroom.testing.room import Room
 

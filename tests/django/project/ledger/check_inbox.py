@@ -23,17 +23,17 @@ from postroom import (
     event_status,
     queue_json_publish,
 )
+from postroom.core.executor.consume import consume_one
+from postroom.core.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
+from postroom.core.executor.report import Report
+from postroom.core.executor.runner import QueueRunner
+from postroom.core.executor.slot import Slot
+from postroom.core.queues import registry
+from postroom.core.queues.signals import TimeLimitReached
+from postroom.core.runtime import runtime
 from postroom.django.connections import FreshConnections
 from postroom.django.inbox import Inbox
 from postroom.errors import DeclarationError, PostroomError
-from postroom.executor.consume import consume_one
-from postroom.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
-from postroom.executor.report import Report
-from postroom.executor.runner import QueueRunner
-from postroom.executor.slot import Slot
-from postroom.queues import registry
-from postroom.queues.signals import TimeLimitReached
-from postroom.runtime import runtime
 from postroom.testing.drained import Drained
 from postroom.testing.room import Room
 

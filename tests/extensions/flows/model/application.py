@@ -7,7 +7,7 @@ from functools import partial
 
 import postroom
 from postroom import EventCancelled, Queue, StepFailed, assign_queue, flow
-from postroom.queues import registry
+from postroom.core.queues import registry
 
 from . import mail, sms
 from .journal import CANCELLED, FAILED, MAX_ATTEMPTS, TIMED_OUT, Flow, Journal, perform, position

@@ -15,13 +15,13 @@ from functools import cache
 from postroom import Retry
 from postroom.base.wire import headers as h
 from postroom.brokers.memory import MemorySession, QueuedEvent, copied
-from postroom.consumer.inline import InlineConsumer
-from postroom.consumer.log import Log
+from postroom.core.consumer.inline import InlineConsumer
+from postroom.core.consumer.log import Log
+from postroom.core.executor.executor import declaration_of
+from postroom.core.executor.protocol import Failed
+from postroom.core.queues import registry
+from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
 from postroom.errors import BrokerError
-from postroom.executor.executor import declaration_of
-from postroom.executor.protocol import Failed
-from postroom.queues import registry
-from postroom.runtime.worker_loop import WorkerLoop, current_loop
 from testbed.simulation.kernel import Process, current
 
 

@@ -18,7 +18,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.connect import connect
 from postroom.brokers.stream import Entry
-from postroom.consumer.schedule_publisher import Kind, Record, stream_of
+from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, Listing

@@ -17,14 +17,14 @@ from django.utils.html import escape
 from postroom import Bury, Queue, assign_queue, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.consumer.metrics_records import (
+from postroom.core.consumer.metrics_records import (
     METRICS,
     Counts,
     MetricsRecord,
     Outcomes,
 )
+from postroom.core.runtime.runtime import broker
 from postroom.operate.events.dead import move
-from postroom.runtime.runtime import broker
 from testbed.waiting import PATIENCE, eventually
 
 orders = Queue("orders", str, max_attempts=1)

@@ -21,16 +21,16 @@ from postroom.base.settings import HistoryOptions
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
-from postroom.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import HistoryStore
+from postroom.core.runtime.extension import PlannedSchedule
+from postroom.core.runtime.runtime import broker, current, swap
 from postroom.django.dashboard.watch import watch
 from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
-from postroom.history.attempt import Attempt
-from postroom.history.store import HistoryStore
 from postroom.operate.events import audit
 from postroom.operate.health.problems import Problem
-from postroom.runtime.extension import PlannedSchedule
-from postroom.runtime.runtime import broker, current, swap
 from testbed.waiting import PATIENCE, eventually
 
 __all__ = ["_site", "parcel", "root", "staff"]

@@ -12,7 +12,7 @@ from django.test import Client
 from postroom import Bury, Run, flow, queue_json_publish
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.runtime.runtime import broker
+from postroom.core.runtime.runtime import broker
 
 __all__ = ["_site", "root", "staff"]
 

@@ -14,13 +14,13 @@ from django.test import Client
 from django.utils.formats import date_format
 
 from postroom import Queue, Tick, assign_queue, current_event, job, queue_json_publish
+from postroom.core.runtime import runtime
+from postroom.core.runtime.runtime import broker
 from postroom.django.checks import check_declarations
 from postroom.django.schedules.models import Schedule
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
 from postroom.operate.health.doctor import of_extensions
 from postroom.operate.health.problems import schedules
-from postroom.runtime import runtime
-from postroom.runtime.runtime import broker
 
 reports = Queue("scheduled-reports", dict[str, int])
 ordered = Queue("scheduled-in-order", dict[str, int], order_by="customer")

@@ -14,13 +14,13 @@ from site_ import tasks  # type: ignore[import-not-found]
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.base.text.matching import Value
 from postroom.brokers.segments import GapRow
-from postroom.history.attempt import Attempt, LogLine
-from postroom.history.store import store_of
+from postroom.core.history.attempt import Attempt, LogLine
+from postroom.core.history.store import store_of
+from postroom.core.runtime.runtime import broker
 from postroom.operate.events.erase import erase
 from postroom.processors.email.models import Unsubscribed
 from postroom.processors.push.models import SwitchedOff
 from postroom.processors.tasks.models import StoredResult
-from postroom.runtime.runtime import broker
 
 __all__ = ["_site"]
 

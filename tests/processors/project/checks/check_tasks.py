@@ -15,6 +15,7 @@ from site_ import tasks  # type: ignore[import-not-found]
 
 from postroom import NeedsNewerCode, RetryRule, queue_json_publish
 from postroom.base.wire.headers import TIMEOUT
+from postroom.core.runtime.runtime import broker
 from postroom.processors.hourly import hourly
 from postroom.processors.tasks import results
 from postroom.processors.tasks.api import (
@@ -28,7 +29,6 @@ from postroom.processors.tasks.api import (
 )
 from postroom.processors.tasks.models import StoredResult
 from postroom.processors.tasks.results import delete_old
-from postroom.runtime.runtime import broker
 
 READY, RUNNING, FAILED, SUCCESSFUL = (
     TaskResultStatus.READY,

@@ -9,14 +9,14 @@ from postroom.base.formatting import first_line
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
+from postroom.core.queues import registry
+from postroom.core.relay.sources import sources
+from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
 from postroom.operate.events import audit
 from postroom.operate.health import run_checks
 from postroom.operate.health.listing import ListedQueue, Listing, in_broker
 from postroom.operate.queue_names import OVERDUE_NEXT, overdue
-from postroom.queues import registry
-from postroom.relay.sources import sources
-from postroom.runtime.runtime import current, settings
 
 from . import flows, queues, schedules
 from .letters import Letters

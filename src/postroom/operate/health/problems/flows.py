@@ -10,12 +10,12 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
+from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import NOTIFIED, stored_in
 from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
-from postroom.queues.queue import SIGNALS_SUFFIX
 
 from .problem import Problem
 

@@ -12,8 +12,8 @@ from postroom.base.system.threads import on_new_loop
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry
 from postroom.brokers.stream_range import read_to
-from postroom.consumer.metrics_records import METRICS, Outcomes
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.metrics_records import METRICS, Outcomes
+from postroom.core.consumer.shared_log import read_record
 
 PERIOD: Final = 8 * 3600.0
 

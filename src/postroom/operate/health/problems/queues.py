@@ -19,11 +19,11 @@ from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
-from postroom.history.attempt import values_of
+from postroom.core.history.attempt import values_of
+from postroom.core.queues import registry
 from postroom.operate.events.audit import Entry
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
-from postroom.queues import registry
 
 from .problem import Problem, with_errors
 

@@ -13,13 +13,13 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.policy.failures import MANY, since_success, together
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
-from postroom.consumer.schedule_publisher import Record, stream_of
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.schedule_publisher import Record, stream_of
+from postroom.core.consumer.shared_log import read_record
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension, PlannedSchedule
+from postroom.core.runtime.runtime import current
 from postroom.operate.health.check_texts import how_long
 from postroom.operate.health.listing import ListedQueue
-from postroom.queues import registry
-from postroom.runtime.extension import Extension, PlannedSchedule
-from postroom.runtime.runtime import current
 
 from .problem import Problem, with_errors
 

@@ -13,13 +13,13 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Hazard, low_disk
 from postroom.brokers.postgresql import open_transactions
-from postroom.consumer.shared_log import read_record
+from postroom.core.consumer.shared_log import read_record
+from postroom.core.relay.sources import Source, sources
+from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
 from postroom.operate.events.outbox import READ_TIMEOUT
-from postroom.relay.sources import Source, sources
-from postroom.runtime.runtime import settings
 
 from .problem import Problem
 

@@ -1,0 +1,1 @@
+"""Declares, publishes and consumes events. It knows no feature and no framework."""

@@ -1,0 +1,49 @@
+"""Tells the application's extensions when their consumer is ready, begins to stop, and has stopped."""
+
+import asyncio
+import logging
+from typing import Final
+
+from postroom.core.executor.protocol import Announce, HooksDone
+from postroom.core.runtime.extension import ConsumerMoment
+from postroom.errors import DeclarationError
+
+from .executor_process import ExecutorProcess
+from .executors import Executors
+
+log = logging.getLogger("postroom")
+
+TIMEOUT: Final = 10.0  # seconds that a shutdown waits for the hooks
+
+
+class Announcer:
+    """Calls ``Extension.on_consumer`` in an executor that serves no queues, and that lives as long as the consumer.
+    So what one call starts is still there for the next, however often the other executors are replaced."""
+
+    def __init__(self, executors: Executors) -> None:
+        self._executors = executors
+        self._executor: ExecutorProcess | None = None
+        self._latest: asyncio.Task[None] | None = None
+
+    def announce(self, moment: ConsumerMoment) -> None:
+        """Calls the hooks in the background, after those of earlier moments."""
+        self._latest = asyncio.create_task(self._call(moment, self._latest))
+
+    async def finish(self) -> None:
+        """Waits for the hooks that were announced."""
+        if self._latest is not None and not (await asyncio.wait([self._latest], timeout=TIMEOUT))[0]:
+            log.error("the application's shutdown hooks have run for %g s, so they are killed", TIMEOUT)
+
+    async def _call(self, moment: ConsumerMoment, before: "asyncio.Task[None] | None") -> None:
+        if before is not None:
+            await before
+        try:
+            if self._executor is None or self._executor.status is not None:
+                self._executor, _ = await self._executors.first(self._executors.template, serves=False)
+        except (DeclarationError, ChildProcessError) as error:
+            log.error("the application cannot be told that its consumer is %s:\n%s", moment, error)
+            return
+        self._executor.send(Announce(moment))
+        answer = await self._executor.answer()
+        for problem in answer.errors if isinstance(answer, HooksDone) else ["its process has ended"]:
+            log.error("the application has failed when it was told that its consumer is %s:\n%s", moment, problem)

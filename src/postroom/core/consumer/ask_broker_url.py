@@ -1,0 +1,58 @@
+"""Asks the application for the broker's URL again, after the broker has refused a password that has expired."""
+
+import math
+import threading
+import time
+from contextlib import closing
+from typing import Final
+
+import msgspec
+
+from postroom.core.executor.protocol import Start
+from postroom.errors import PostroomError
+
+from .application_process import ApplicationProcess, serve
+
+IMPORT_TIMEOUT: Final = 60.0
+ASK_INTERVAL: Final = 5.0  # seconds before the application is asked again, if it returned the same URL
+
+
+class BrokerURL:
+    """A callable that returns the current broker URL. It blocks, so do not call it on the event loop's thread."""
+
+    def __init__(self, start: Start, url: str) -> None:
+        self._start = start
+        self._url = url
+        self._lock = threading.Lock()
+        self._fresh_until = -math.inf
+
+    def __call__(self) -> str:
+        """Raises PostroomError or OSError if the application does not answer."""
+        known = self._url
+        with self._lock:
+            if self._url == known and time.monotonic() >= self._fresh_until:
+                try:
+                    self._url = _ask(self._start)
+                finally:
+                    if self._url == known:
+                        self._fresh_until = time.monotonic() + ASK_INTERVAL
+            return self._url
+
+
+def _ask(start: Start) -> str:
+    with closing(ApplicationProcess(__name__, start)) as process:
+        answer = process.ask(IMPORT_TIMEOUT)
+    if not answer:
+        raise PostroomError(f"{start.app} cannot be imported")
+    return msgspec.json.decode(answer, type=str)
+
+
+def _answer(start: Start) -> str:
+    """Imports the application and returns its broker URL. Runs in the short-lived process."""
+    from postroom.core.executor.executor import declare
+
+    return declare(start).broker
+
+
+if __name__ == "__main__":
+    serve(_answer)

@@ -1,0 +1,51 @@
+"""Selects the queues that a consumer serves."""
+
+import logging
+from typing import Final, Literal
+
+from postroom.core.executor.protocol import Declared, QueueDeclaration
+from postroom.core.queues.discovery import NAME_THE_FACTORY
+from postroom.errors import DeclarationError, UnknownQueue, did_you_mean, job_is_on
+
+log = logging.getLogger("postroom")
+
+MAX_NAMES: Final = 3  # in one sentence
+WHERE: Final = "in the jobs.py or workers.py of an installed Django app, or in the module that --app names"
+
+Choice = list[str] | Literal["all", "shared"]
+"""A list of queue names, "all" queues that have a worker, or the "shared" ones, which are not ``dedicated``."""
+
+
+def chosen(declared: Declared, choice: Choice) -> list[QueueDeclaration]:
+    """Returns the selected queues, without duplicates. For "all" and "shared", warns about queues without a worker.
+    Raises DeclarationError if no queue is selected, and UnknownQueue if a named queue has no worker."""
+    known = {queue.name: queue for queue in declared.queues}
+    if not known:
+        raise DeclarationError(
+            f"no queue has a worker in this application: assign one with @job or @assign_queue, {WHERE}. "
+            f"{NAME_THE_FACTORY}"
+        )
+    if declared.without_worker and choice in ("all", "shared"):
+        log.warning("no worker here for %s: workers are found %s", in_short(declared.without_worker), WHERE)
+    if choice == "all":
+        return declared.queues
+    if choice == "shared":
+        shared = [queue for queue in declared.queues if not queue.dedicated]
+        if not shared:
+            raise DeclarationError("every queue is declared dedicated=True: run each by process_queue --queue Q")
+        return shared
+    for name in choice:
+        if name not in known:
+            if name in declared.without_worker:
+                raise UnknownQueue(f"no worker here for {name}: workers are found {WHERE}")
+            with_job = [queue.name for queue in declared.queues if name in (queue.jobs or ())]
+            hint = job_is_on(name, with_job) or did_you_mean(name, list(known))
+            raise UnknownQueue(f"no worker is assigned to a queue {name!r}{hint}")
+    with_companions = [each for name in choice for each in (name, *known[name].companions) if each in known]
+    return [known[name] for name in dict.fromkeys(with_companions)]
+
+
+def in_short(names: list[str]) -> str:
+    """Joins the first few names, and appends how many were left out."""
+    more = len(names) - MAX_NAMES
+    return ", ".join(names[:MAX_NAMES]) + (f" and {more} more" if more > 0 else "")

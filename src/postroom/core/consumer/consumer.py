@@ -1,0 +1,386 @@
+"""Assembles, starts and stops the consumer of one ``process_queue`` command."""
+
+import asyncio
+import gc
+import logging
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final
+
+from msgspec import Struct
+
+from postroom.base.policy.retry import restart_delay
+from postroom.base.settings import DEFAULT_GRACE
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.system.endpoint import serve
+from postroom.base.text.log_lines import LogStyle
+from postroom.base.url import masked, without_login
+from postroom.brokers.base import Broker
+from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
+from postroom.core.runtime.extension import ConsumerMoment
+from postroom.core.runtime.runtime import connect
+from postroom.errors import DeclarationError, SettingsError
+
+from . import cut_offs
+from .announcer import Announcer
+from .ask_broker_url import BrokerURL
+from .burial_hooks import BurialHooks
+from .choice import Choice, chosen, in_short
+from .deliveries import Deliveries
+from .executor_process import ExecutorProcess
+from .executors import Executors
+from .health import Health
+from .log import Log, name
+from .metrics import MetricsWriter
+from .other_projects import look_for_other_projects
+from .placement import Placement
+from .pool_size import PoolSize
+from .schedule_publisher import Schedules
+from .status import Status
+from .systemd import Systemd
+from .time_limits import compare_with_broker
+from .unserved import look_for_unserved
+from .until_empty import UntilEmpty, in_time, report_slow_import
+from .watchdog import Watchdog
+
+log = logging.getLogger("postroom")
+
+SLOW_CONNECT: Final = 1.0  # seconds; if connecting takes longer, we assume that the broker was unavailable
+UPDATED: Final = (
+    "Postroom itself has been updated, so no executor can start here any more: this consumer ends with status 1, for"
+    " its supervisor to start the new version"
+)
+
+
+class Options(Struct, frozen=True):
+    """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown; with
+    None they get the default, and those of prefork queues any time. ``kill_after`` is the seconds between the soft
+    and the hard time limit. ``each`` prints a line for every event.
+    ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
+    is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
+    nothing is ready or running."""
+
+    app: str
+    queues: Choice
+    flags: dict[str, str]
+    grace: float | None
+    each: bool
+    health: tuple[str, int] | None
+    log: LogStyle
+    kill_after: float
+    pool: PoolSize | None
+    forks: bool
+    until_empty: bool = False
+
+    @property
+    def usual_grace(self) -> float:
+        return DEFAULT_GRACE if self.grace is None else self.grace
+
+    def __repr__(self) -> str:
+        return masked(super().__repr__())
+
+
+Watch = Callable[[Broker, str], Coroutine[Any, Any, None]]
+"""Sends alerts until it is cancelled. Receives the broker and the setting ``alerts``."""
+
+
+async def consume(options: Options, watch: Watch) -> int:
+    """Runs a consumer until it is told to stop. Returns the exit status: 0, or 1 if the consumer gave up. Raises
+    PostroomError if it cannot start."""
+    loop = asyncio.get_running_loop()
+    stop = Stop(loop)
+    systemd = Systemd()
+    foreground = sys.stdin.isatty()
+    hangs_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # which nohup sets
+    if hangs_up:
+        # With a terminal, SIGHUP means that the terminal was closed. Without one it asks for a reload, which we can
+        # ignore until the code is loaded.
+        loop.add_signal_handler(signal.SIGHUP, stop.ask if foreground else lambda: None)
+    named = options.queues if isinstance(options.queues, list) else []
+    start = Start(options.app, options.flags, sys.path, foreground, options.log, PROTOCOL, options.forks, named)
+    executors = Executors(
+        start, options.usual_grace, options.kill_after, loop, on_update=partial(stop.give_up, UPDATED)
+    )
+    health, endpoint = Health(), None
+    try:
+        if options.health is not None:
+            endpoint = await serve(options.health, {"/healthz": health.page})
+        # The first executor imports the application. Then we know where the broker is.
+        importing = loop.create_task(_first_executor(executors, options.app, retries=not options.until_empty))
+        if options.until_empty:
+            reporting = loop.create_task(report_slow_import(options.app))
+            importing.add_done_callback(lambda _: reporting.cancel())
+        if not await stop.unless_before(importing):
+            importing.cancel()
+            return int(stop.failed)
+        consumer = Consumer(options, executors, stop, *importing.result())
+        return await consumer.run(systemd, health, hangs_up and not foreground, watch)
+    finally:
+        executors.close()
+        if endpoint is not None:
+            endpoint.close()
+
+
+async def _first_executor(executors: Executors, app: str, retries: bool) -> tuple[ExecutorProcess, Declared]:
+    """Starts the first executor, and with ``retries`` another if it dies without reporting an error."""
+    failures = 0
+    while True:
+        try:
+            return await executors.first()
+        except DeclarationError as error:
+            raise DeclarationError(f"{app} cannot be started:\n{error}") from None
+        except ChildProcessError as error:
+            if not retries:
+                raise DeclarationError(f"{app} cannot be imported: {error}") from None
+            if failures == 0:
+                log.error("cannot import %s: %s; Postroom keeps trying", app, error)
+        await asyncio.sleep(restart_delay(failures, random.random()))
+        failures += 1
+
+
+def _broker_of(declared: Declared) -> tuple[str, str | None]:
+    """Returns the broker settings that a reload must not change. A PostgreSQL login may change: it is refetched."""
+    url = declared.broker
+    return without_login(url) if url.startswith("postgres") else url, declared.secrets
+
+
+class Consumer:
+    """A running consumer. It is created once the first executor has reported the application's declarations."""
+
+    def __init__(
+        self, options: Options, executors: Executors, stop: "Stop", first: ExecutorProcess, declared: Declared
+    ) -> None:
+        current_url = BrokerURL(Start(options.app, options.flags, sys.path, False), declared.broker)
+        self._broker = connect(declared.broker, declared.secrets, current_url=current_url)
+        if not self._broker.other_processes:
+            raise SettingsError(
+                f"{self._broker.url} lives in one process, so nothing published elsewhere would arrive here: "
+                "use sqlite:///…, postgresql://… or amqp://…, or --in-process"
+            )
+        self._options = options
+        self._executors = executors
+        self._stop = stop
+        self._first = first
+        self._declared = declared
+        self._served = chosen(declared, options.queues)
+        own_name = f"consumer {in_short([queue.name for queue in self._served])} (pid {os.getpid()})"
+
+        consumer_log, loop = Log(prints=options.each), asyncio.get_running_loop()
+        self._log = consumer_log
+        self._hooks = BurialHooks(executors, declared)
+        deliveries = self._deliveries = Deliveries(
+            self._broker, loop, own_name, consumer_log, self._hooks, executors, lambda: self._status.reports()
+        )
+        self._pools = Placement(executors, deliveries, options.pool, self._choose, self._serves)
+        self._schedules = Schedules(self._broker, deliveries.missed_ticks.is_blocked)
+        self._announcer = Announcer(executors) if declared.announces else None
+        self._watchdog = Watchdog(deliveries, stop.give_up)
+        self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
+        self._status: Status = Status(deliveries.queues, executors, self._watchdog, own_name, declared.project)
+
+    async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
+        """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""
+        background = BackgroundTasks()
+        if self._declared.alerts is not None:  # before connecting, because the broker may be what is wrong
+            background.start(watch(self._broker, self._declared.alerts))
+        try:
+            return await self._run(systemd, health, reloads, background)
+        finally:
+            background.cancel()
+
+    async def _run(self, systemd: Systemd, health: Health, reloads: bool, background: BackgroundTasks) -> int:
+        loop = asyncio.get_running_loop()
+        began = time.monotonic()
+        until_empty, connecting = self._options.until_empty, self._deliveries.session.open()
+        opening = loop.create_task(in_time(connecting, self._broker) if until_empty else connecting)
+        if not await self._stop.unless_before(opening):
+            opening.cancel()
+            return int(self._stop.failed)
+        opening.result()
+        self._keep_history(self._served)
+        self._pools.start(self._first, self._declared, self._served)
+        for queue in self._deliveries.queues.values():
+            queue.after_outage = time.monotonic() - began > SLOW_CONNECT
+        if reloads:
+            loop.add_signal_handler(signal.SIGHUP, self._pools.reload)
+        if self._declared.broker_warning:
+            log.error("%s", self._declared.broker_warning)
+        log.info("%s: consuming %s", self._broker.url, ", ".join(sorted(self._deliveries.queues)))
+        if self._options.queues == "shared" and len(self._served) < len(self._declared.queues):
+            dedicated = ", ".join(queue.name for queue in self._declared.queues if queue.dedicated)
+            log.info("left to a process_queue of their own, as they are dedicated: %s", dedicated)
+        # By default, the garbage collector would scan the prefetched events again and again.
+        gc.freeze()
+        gc.set_threshold(10_000, 10, 10)
+        for each in (self._watchdog, self._status, self._metrics):
+            background.start(each.run())
+        background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
+        if any(queue.prefork is not None for queue in self._served):
+            background.start(look_for_unserved(self._broker, self._deliveries.queues))
+        self._watchdog.begin()
+        health.check = self._status.healthy
+        systemd.notify("READY=1")
+        self._announce("ready")
+        background.start(systemd.beat(self._status.healthy))
+        if until_empty:
+            background.start(self._stop_when_empty())
+        await self._stop.asked.wait()
+        systemd.notify("STOPPING=1")
+        self._announce("stopping")
+        self._status.stopping = True
+        health.check = None
+        background.cancel()
+        await self._drain()
+        self._announce("stopped")
+        if self._announcer is not None and not self._stop.at_once.is_set():
+            await self._announcer.finish()
+        return 1 if self._stop.failed else 0
+
+    async def _stop_when_empty(self) -> None:
+        until_empty = UntilEmpty(self._broker, self._deliveries, self._schedules, self._executors.drain_outboxes)
+        if problem := await until_empty.wait():
+            self._stop.give_up(problem)
+        self._stop.asked.set()
+
+    def _announce(self, moment: ConsumerMoment) -> None:
+        if self._announcer is not None:
+            self._announcer.announce(moment)
+
+    def _choose(self, declared: Declared) -> list[QueueDeclaration]:
+        """Returns the queues to serve after a reload. Raises PostroomError if the change needs a restart."""
+        if _broker_of(declared) != _broker_of(self._declared):
+            raise SettingsError("the broker's URL or its secrets file has changed: start process_queue again")
+        queues = chosen(declared, self._options.queues)
+        for queue in queues:
+            before = self._deliveries.queues.get(queue.name)
+            if before is None:
+                continue
+            if before.declaration.ordered != queue.ordered:
+                raise DeclarationError(f"order_by of the queue {queue.name!r} has changed: start process_queue again")
+            if (before.declaration.throttle is None) != (queue.throttle is None):
+                raise DeclarationError(
+                    f"the queue {queue.name!r} has limits now, or has lost them: start process_queue again"
+                )
+        self._declared = declared
+        return queues
+
+    def _serves(self, queues: list[QueueDeclaration]) -> None:
+        """Updates schedules and hooks when new executors have taken over these queues."""
+        compare_with_broker(queues, self._options.kill_after, self._deliveries.session.in_hand_limit)
+        self._schedules.serve(queues)
+        self._keep_history(queues)
+        self._hooks.reload(self._declared)
+        self._status.release = self._declared.release
+
+    def _keep_history(self, queues: list[QueueDeclaration]) -> None:
+        self._log.keep_history(self._broker, self._declared, queues)
+        self._status.release = self._declared.release
+
+    async def _drain(self) -> None:
+        """Unsubscribes, returns unstarted events to the broker, and gives running ones the grace period."""
+        running, grace = len(self._running()), self._options.usual_grace
+        patience = "as long as it takes" if any(map(self._is_awaited, self._executors.all)) else f"up to {grace:g} s"
+        log.info(
+            "stopping: %s",
+            f"{running} in hand {'has' if running == 1 else 'have'} {patience} to finish"
+            if running
+            else "nothing is in hand",
+        )
+        self._pools.stop()
+        unscheduled = asyncio.ensure_future(self._schedules.stop())
+        for queue in self._deliveries.queues.values():
+            self._deliveries.unsubscribe(queue)
+        for executor in self._executors.all:
+            if executor.ready:
+                executor.end()
+            else:
+                executor.kill()
+        deadline = time.monotonic() + grace
+        while self._executors.all and time.monotonic() < deadline and not self._stop.at_once.is_set():
+            await asyncio.sleep(0.01)
+            if any(map(self._is_awaited, self._executors.all)):
+                deadline = time.monotonic() + grace
+        unfinished = self._running()
+        cut_off = cut_offs.still_running(self._executors)
+        recording = asyncio.ensure_future(cut_offs.record(self._broker, cut_off, self._status.release))
+        for executor in self._executors.all:
+            executor.kill()
+        while self._executors.all:
+            await asyncio.sleep(0.005)
+        for queue in self._deliveries.queues.values():  # the events of executors that were killed
+            self._deliveries.settlement.give_back(queue.withdraw())
+        await unscheduled
+        # Retries that are still being stored get the rest of the grace period. RabbitMQ may need to create queues.
+        rest = 0.0 if self._stop.at_once.is_set() else deadline - time.monotonic()
+        await self._deliveries.settlement.finish_before_exit(max(3.0, rest))
+        await asyncio.gather(self._metrics.finish(), self._log.finish())
+        await recording
+        await self._deliveries.session.close()
+        if unfinished:
+            log.warning("stopped; not finished, and back in the queue: %s", in_short(unfinished))
+        else:
+            log.info("stopped")
+
+    def _is_awaited(self, executor: ExecutorProcess) -> bool:
+        """Returns whether the grace period has not begun, because the executor runs an event of a prefork queue."""
+        queues = (executor.queues[slot[0].delivery.queue] for slot in executor.running())
+        return self._options.grace is None and any(queue.prefork is not None for queue in queues)
+
+    def _running(self) -> list[str]:
+        """Returns the queue and id of each running event, for the log."""
+        return [
+            name(event.delivery) for executor in self._executors.all for each in executor.running() for event in each
+        ]
+
+
+class Stop:
+    """The request to shut down. ``asked`` is set for any shutdown, and ``at_once`` to skip the grace period.
+    ``failed`` is true if the consumer stops because it cannot work."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Installs handlers for the shutdown signals, and for exceptions in the event loop's callbacks."""
+        self._loop = loop
+        self.asked = asyncio.Event()
+        self.at_once = asyncio.Event()
+        self.failed = False
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):  # the last is Zulip's
+            self._loop.add_signal_handler(number, self.ask)
+        self._loop.add_signal_handler(signal.SIGQUIT, self.ask_at_once)
+        self._loop.set_exception_handler(self._raised)
+
+    def ask(self) -> None:
+        """Requests a graceful shutdown. A second call skips the grace period."""
+        if self.asked.is_set():
+            self.at_once.set()
+        self.asked.set()
+
+    def ask_at_once(self) -> None:
+        self.at_once.set()
+        self.asked.set()
+
+    def give_up(self, reason: str) -> None:
+        """Logs the reason and shuts down with status 1, so that a supervisor starts a new consumer."""
+        if not self.asked.is_set():
+            log.error("%s", reason)
+            self.failed = True
+            self.ask()
+
+    async def unless_before(self, wanted: "asyncio.Future[Any]") -> bool:
+        """Waits for ``wanted``. Returns False if a shutdown is requested first."""
+        asked = self._loop.create_task(self.asked.wait())
+        both: set[asyncio.Future[Any]] = {wanted, asked}
+        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+        asked.cancel()
+        return wanted.done()
+
+    def _raised(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        # This is our bug, and events may stay in flight for ever. So end, and let a supervisor start another process.
+        loop.default_exception_handler(context)
+        if "handle" in context:
+            self.failed = True
+            self.ask_at_once()

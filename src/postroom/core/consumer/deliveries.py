@@ -1,0 +1,358 @@
+"""Receives events from the broker, routes them to their queues, and adjusts the prefetch."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from postroom.base.policy.blame import WITH_CONSUMER
+from postroom.base.policy.failures import Failures
+from postroom.base.policy.report import InHand, WorkerReport
+from postroom.base.policy.verdict import Moment, Reschedule, why_newer
+from postroom.base.wire import headers as h
+from postroom.brokers.base import Broker
+from postroom.brokers.questions import Answer, Cancel, Cancelling, Question, StatusQuestion
+from postroom.brokers.session import Delivery
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.errors import BrokerError
+
+from .executors import Executors
+from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
+from .key_order import KeyOrder
+from .log import Log
+from .missed_ticks import MissedTicks
+from .queue_state import QueueState
+from .settlement import Hooks, Settlement, current_moment
+from .task_rates import TaskRates
+
+log = logging.getLogger("postroom")
+
+STOP_AHEAD: Final = 2.0
+"""After a lost connection, a worker is stopped this many seconds before another consumer may get its key. The
+consumer gets at least as long to reconnect."""
+SUSPECT_RETURNS: Final = 2  # redeliveries without an outcome that make an event a suspect
+
+
+class Deliveries:
+    """The ``Listener`` of the broker session, which documents the callbacks. ``executors`` is None if workers run in
+    this process. ``report`` answers status requests. ``hooks`` and ``moment`` are for the ``Settlement``."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        log: Log,
+        hooks: Hooks,
+        executors: Executors | None = None,
+        report: Callable[[], list[WorkerReport]] = list,
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
+        self.queues: dict[str, QueueState] = {}
+        self.log = log
+        self.in_flight = InFlight()
+        self.session = broker.session(loop, self, name)
+        self.settlement = Settlement(self.session, self.in_flight, self.queues, log, hooks, moment)
+        self.missed_ticks = MissedTicks(self.queues, self.settlement, executors.load if executors else lambda _: 0)
+        self.connected = True
+        self.turns = 0  # grows whenever events arrive, or an ordered one may run
+        self._executors = executors
+        self._report = report
+        self._rates = TaskRates()
+        self._fed: dict[str, QueueState] = {}  # queues that received events in this iteration of the loop
+
+    # Prefetch: about one second of work
+
+    def serve(self, declarations: list[QueueDeclaration]) -> None:
+        """Sets the queues that this consumer serves, and unsubscribes from all others."""
+        for declaration in declarations:
+            if declaration.name not in self.queues:
+                self._add_queue(declaration)
+                continue
+            queue = self.queues[declaration.name]
+            queue.failures = Failures()  # the new code may have fixed them
+            if declaration.throttle is not None and queue.throttling is not None:
+                queue.throttling.change(declaration.throttle)
+        for name in sorted(self.queues.keys() - {declaration.name for declaration in declarations}):
+            self.unsubscribe(self.queues[name])
+
+    def _add_queue(self, declaration: QueueDeclaration) -> None:
+        order = KeyOrder(self._turn, lambda: self.adapt(queue)) if declaration.ordered else None
+        queue = self.queues[declaration.name] = QueueState(declaration, order)
+
+    def subscribe(self, queue: QueueState, executors: int, slots: int) -> None:
+        """Subscribes to the queue, which so many executors serve with so many slots altogether."""
+        queue.executors, queue.slots = executors, slots
+        self.adapt(queue)
+
+    def unsubscribe(self, queue: QueueState) -> None:
+        """Unsubscribes from the queue, and returns its waiting events to the broker."""
+        queue.executors = 0
+        queue.paused = False  # the session reports neither a pause nor its end until the next subscription
+        if queue.prefetch is not None:
+            queue.prefetch = None
+            self.session.unsubscribe(queue.name)
+        self.settlement.give_back(queue.withdraw())
+
+    def adapt(self, queue: QueueState) -> None:
+        """Updates the queue's prefetch at the broker, unless the change is too small to be worth a request."""
+        if not queue.executors:
+            return
+        wanted, had = queue.wanted(), queue.prefetch
+        ordered = queue.order is not None
+        exact = ordered or (had or 0) < min(wanted, queue.slots)  # otherwise a slot would stay idle
+        if had is None or wanted >= 2 * had or wanted <= had // 2 or (exact and wanted != had):
+            queue.prefetch = wanted
+            self.session.subscribe(
+                queue.name, wanted, ordered, queue.throttling is not None, beyond=queue.urgent_beyond
+            )
+            if queue.waiting and not queue.has_suspects:  # each redelivery of an event counts against it
+                self.share(queue)
+
+    def share(self, queue: QueueState, recall: Callable[[], None] | None = None) -> None:
+        """Returns surplus events to the broker and calls ``recall``, if the queue has other consumers. A sole
+        consumer keeps its events, because returned events would be delivered after newer ones."""
+        if recall is not None or len(queue.waiting) > self._room(queue):
+            self.settlement.tasks.start(self._share(queue, recall))
+
+    async def _share(self, queue: QueueState, recall: Callable[[], None] | None) -> None:
+        try:
+            shared = await self.session.shared(queue.name)
+        except BrokerError:  # the session repairs and logs its connection itself
+            return
+        if shared:
+            self.settlement.give_back(queue.excess(self._room(queue)))
+            if recall is not None:
+                recall()
+
+    def _room(self, queue: QueueState) -> int:
+        """Returns how many events may wait in this process: the prefetch minus the events in executors."""
+        return max(0, (queue.prefetch or 0) - (self._executors.load(queue.name) if self._executors else 0))
+
+    # Events
+
+    def delivered(self, deliveries: list[Delivery]) -> None:
+        self.turns += 1
+        queue = None
+        doubtful: dict[str, list[InFlightEvent]] = {}
+        for delivery in deliveries:
+            if queue is None or queue.name != delivery.queue:
+                queue = self.queues[delivery.queue]
+                queue.arrived, queue.paused = True, False
+            event = self.in_flight.arrived(delivery)
+            if (
+                queue.declaration.prefork is not None
+                and event.state is InFlightState.WAITING
+                and (delivery.returns or h.STARTED in delivery.message.headers)
+            ):
+                doubtful.setdefault(queue.name, []).append(event)
+            elif event.state is InFlightState.WAITING and queue.prefetch is None:
+                # Only when unsubscribed: while an executor is being replaced, the event would be redelivered in a
+                # loop.
+                self.settlement.give_back([event])
+            elif not delivery.named and queue.declaration.once and h.KEY not in delivery.message.headers:
+                # once=True deduplicates by id, so the event needs a stable one.
+                self.settlement.give_id(event)
+            elif queue.order is not None:
+                queue.order.arrived(event)
+            elif delivery.returns or delivery.message.headers or event.state is not InFlightState.WAITING:
+                self._turn(event)
+            else:
+                self._new(event, queue)
+        for name, events in doubtful.items():
+            self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
+
+    async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
+        """Counts a crash for the returned events of a prefork queue that may have started. The others run."""
+        started = set(await self.session.started([event.delivery for event in events]))
+        for event in events:
+            if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
+                continue
+            if event.delivery in started:
+                self.settlement.crashed(event, WITH_CONSUMER)
+            elif queue.prefetch is None:
+                self.settlement.give_back([event])
+            else:
+                self._new(event, queue)
+
+    def _turn(self, event: InFlightEvent) -> None:
+        """Processes an event that no longer waits behind an earlier event of its key."""
+        self.turns += 1
+        delivery = event.delivery
+        queue = self.queues[delivery.queue]
+        if event.state is InFlightState.SETTLED:
+            self.settlement.resume(event)
+        elif event.state is InFlightState.WAITING and h.BURYING in delivery.message.headers:
+            self.settlement.resume_burial(event)
+        elif event.state is InFlightState.WAITING:
+            returned = (delivery.returns or delivery.message.headers) and queue.declaration.prefork is None
+            if not (returned and self._divert_suspect(event, queue)):
+                self._new(event, queue)
+
+    def _divert_suspect(self, event: InFlightEvent, queue: QueueState) -> bool:
+        """Quarantines the event if it may have caused a crash. Returns False if it can run normally."""
+        headers = event.delivery.message.headers
+        # After an outage all unacknowledged events are redelivered, and none of them is to blame.
+        blameless = queue.after_outage or queue.outlasts
+        returns = 0 if blameless else self.in_flight.returns_by_others(event.delivery)
+        often = returns >= SUSPECT_RETURNS
+        # An ordered event is never replaced by a marked copy, which would lose its position.
+        keeps_place = queue.order_of(event) is not None
+        if returns > 0 and 0 < h.number(headers, h.SUSPECT) <= event.delivery.returns:  # see Settlement.note_alone
+            self.settlement.crashed(event, WITH_CONSUMER)
+        elif h.marked(headers) or queue.is_suspected(event) or (keeps_place and often and h.HELD not in headers):
+            queue.run_alone(event)
+        elif often and not keeps_place:
+            self.settlement.mark_suspect(event)
+        else:
+            return False
+        return True
+
+    def _new(self, event: InFlightEvent, queue: QueueState) -> None:
+        if queue.after_outage and event.delivery.returns == 0:
+            queue.after_outage = False
+        most = queue.declaration.max_bytes
+        if len(event.delivery.message.body) > most:
+            self.settlement.too_large(event, most)
+            return
+        if queue.declaration.schedule is not None and self.missed_ticks.drop_if_replaced(event, queue):
+            return
+        jobs, throttle = queue.declaration.jobs, queue.declaration.throttle
+        # In an executor such an event would count as a start, and delay the other jobs.
+        if jobs and throttle and throttle.interval and (why := _why_newer(event, jobs)):
+            self.settlement.needs_newer_code(event, why)
+            return
+        prefork = queue.declaration.prefork
+        if prefork is not None and prefork.intervals and (delay := self._too_early(event, prefork.intervals)):
+            self.settlement.postpone(event, delay)
+            return
+        if queue.throttling is None or not queue.throttling.throttle.unique:
+            queue.add(event)
+        elif (other := queue.add_unique(event)) is not None:
+            self.settlement.replaced(other)
+        if not self._fed:
+            asyncio.get_running_loop().call_soon(self._feed)
+        self._fed[queue.name] = queue
+
+    def _too_early(self, event: InFlightEvent, intervals: dict[str, float]) -> float:
+        """Returns the seconds by which the rate for the event's name postpones it, or 0."""
+        headers = event.delivery.message.headers
+        name = h.text(headers, h.NAME)
+        if name not in intervals:
+            return 0.0
+        return self._rates.delay(name, intervals[name], h.PUT_OFF in headers, time.monotonic())
+
+    def _feed(self) -> None:
+        fed, self._fed = self._fed, {}
+        for queue in fed.values():
+            if queue.throttling is not None:
+                for event, delay in queue.throttling.to_postpone(queue.waiting, queue.mean, queue.slots):
+                    queue.remove(event)
+                    self.settlement.postpone(event, delay)
+            queue.feed()
+
+    # The connection
+
+    def lost(self, why: str) -> None:
+        log.warning("the broker is gone (%s); reconnecting", why)
+        self.connected = False
+        for queue in self.queues.values():
+            self._clear(queue)
+        stop_at = max(self.session.exclusive_until - STOP_AHEAD, time.monotonic() + STOP_AHEAD)
+        for event in self.in_flight.running():
+            if event.held and self.queues[event.delivery.queue].is_exclusive(event):
+                event.stop_at = stop_at
+        self.in_flight.take_back()
+
+    def kept(self, exclusive_until: float) -> None:
+        """Gives the workers of ordered and limited events more time until their deliveries are back."""
+        for event in self.in_flight.running():
+            if not event.void:
+                event.stop_at = max(event.stop_at, exclusive_until - STOP_AHEAD)
+
+    def rewound(self) -> None:
+        log.warning(
+            "the database may have crashed, failed over or been restored, and lack the workers' writes: each event"
+            " that it still has runs again, even if it has finished here"
+        )
+        self.in_flight.rewind()
+
+    def voided(self, queue: str, why: str, outlasted: bool) -> None:
+        its = self.queues[queue]
+        its.outlasts = its.outlasts or outlasted
+        self._clear(its)
+        self.in_flight.take_back(queue)
+
+    def _clear(self, queue: QueueState) -> None:
+        """Forgets the queue's waiting events, because the broker will redeliver them."""
+        queue.after_outage = True
+        for event in [] if queue.order is None else queue.order.retrying:
+            headers = event.delivery.message.headers
+            if h.HELD in headers or h.NEWER_SINCE in headers:  # so that its attempts and its wait are not forgotten
+                event.state, event.verdict = InFlightState.SETTLED, Reschedule(headers, 0.0)
+        queue.clear()
+
+    def regained(self) -> None:
+        log.warning("the broker is back")
+        self.connected = True
+
+    def paused(self, queue: str) -> None:
+        log.warning("%s is paused; to go on: postroom resume %s", queue, queue)
+        self.queues[queue].paused = True
+        self.settlement.give_back(self.queues[queue].withdraw())
+
+    def resumed(self, queue: str) -> None:
+        log.warning("%s is resumed", queue)
+        self.queues[queue].paused = False
+
+    def recalled(self, queue: str, which: Callable[[Delivery], bool]) -> None:
+        self.settlement.give_back(self.queues[queue].withdraw(lambda event: which(event.delivery)))
+
+    def asked(self, question: Question) -> Answer:
+        if isinstance(question, StatusQuestion):
+            return self._look(question.queue, question.event)
+        if isinstance(question, Cancel):
+            if question.how not in tuple(Cancelling):  # a later version's
+                return False
+            return self._cancel(question.queue, question.event, Cancelling(question.how))
+        return [report for report in self._report() if report.queue in (question or [report.queue])]
+
+    def _look(self, queue: str, event_id: str) -> InHand | None:
+        for event in self.in_flight.find(queue, event_id):
+            headers = event.delivery.message.headers
+            unstarted = self._executors is not None and self._executors.has_not_started(event)
+            running = event.state is not InFlightState.WAITING and not unstarted
+            attempt, error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
+            return InHand(running, attempt, error, event.progress)
+        return None
+
+    def _cancel(self, queue: str, event_id: str, how: Cancelling) -> bool | None:
+        found: bool | None = None
+        cancel = Cancelled(time.monotonic(), how is Cancelling.BURY)
+        for event in self.in_flight.find(queue, event_id):
+            if event.state is InFlightState.WAITING:
+                self.queues[queue].remove(event)
+                self.settlement.cancelled(event, cancel, " before it started")
+                found = True
+            elif (
+                event.state is InFlightState.RUNNING
+                and not self.queues[queue].is_batch
+                and self._executors is not None
+                and self._executors.recall(event, how)
+            ):
+                event.cancelled = event.cancelled or cancel  # if it has started, TimeLimits ends it
+                found = True
+            else:
+                found = found or False
+        return found
+
+
+def _why_newer(event: InFlightEvent, jobs: dict[str, int]) -> str:
+    """Returns why an event of a shared queue needs newer code, or an empty string. One that has expired or names no
+    job is left to an executor, which ends it."""
+    headers = event.delivery.message.headers
+    name, deadline = h.name_of(headers), h.moment(headers, h.DEADLINE)
+    if not name or (deadline is not None and deadline <= time.time()):
+        return ""
+    return why_newer(headers, jobs.get(name))

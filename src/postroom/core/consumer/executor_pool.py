@@ -1,0 +1,528 @@
+"""Starts the executors for a group of queues, sends them events, recycles them, and replaces those that die."""
+
+import asyncio
+import logging
+import random
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from postroom.base.policy import prefetch
+from postroom.base.policy.blame import OVERDUE, how_it_ended
+from postroom.base.policy.main_thread import wants_main_thread
+from postroom.base.policy.retry import restart_delay
+from postroom.base.policy.verdict import FailureKind
+from postroom.core.executor.protocol import (
+    Declared,
+    Done,
+    Failed,
+    GaveBack,
+    Logged,
+    Progressed,
+    QueueDeclaration,
+    Ready,
+    Recall,
+    Stacks,
+    StartFailed,
+    Unable,
+    Work,
+)
+from postroom.core.runtime.database import ConnectionPool
+
+from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
+from .choice import in_short
+from .deliveries import Deliveries
+from .dispatcher import Dispatcher
+from .executor_process import Busy, ExecutorProcess
+from .executors import Executors, Template
+from .in_flight import InFlightEvent
+from .log import name as event_name
+from .pool_size import PoolSize
+from .quarantine import Quarantine
+from .queue_state import QueueState
+from .time_limits import TimeLimits
+from .timers import Timers
+
+log = logging.getLogger("postroom")
+
+MAX_WAIT_AHEAD: Final = 0.2  # seconds for which the events that were sent ahead may wait in an executor
+
+
+class ExecutorPool:
+    """The executors for a group of queues, plus a quarantine executor while there are suspects.
+
+    ``start`` starts the executors, and ``serve`` begins to take events. The future ``first_start`` resolves when the
+    first start has succeeded or failed, with the error of each queue that failed. If only some workers cannot start,
+    the pool passes their queues and errors to ``split``, and continues with the rest.
+    """
+
+    def __init__(
+        self,
+        declarations: list[QueueDeclaration],
+        size: PoolSize,
+        split: Callable[[list[QueueDeclaration], dict[str, str]], None],
+        executors: Executors,
+        template: Template,
+        deliveries: Deliveries,
+    ) -> None:
+        self.declarations = declarations
+        self.first_start: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
+        self.stopping = False
+        self._size = size
+        self._split = split
+        self._executors = executors
+        self._template = template
+        self._deliveries = deliveries
+        self._settlement = deliveries.settlement
+        self._limits = TimeLimits(executors.kill_after, deliveries.log)
+        self._loops: defaultdict[ExecutorProcess, BlockedLoop] = defaultdict(BlockedLoop)
+        self._log = deliveries.log
+        self._quarantine = Quarantine(self, executors, deliveries)
+        self._members: list[ExecutorProcess] = []
+        self._retiring: dict[ExecutorProcess, bool] = {}  # members being replaced; True once a successor is ready
+        self._dispatcher = self._dispatcher_for([])
+        self._failures = 0
+        self._start_failed = False
+        self._serving = False
+        self._timers = Timers()
+
+    @property
+    def names(self) -> list[str]:
+        return [declaration.name for declaration in self.declarations]
+
+    @property
+    def served(self) -> list[QueueState]:
+        """The pool's queues, or an empty list while it is not serving."""
+        return self._dispatcher.queues if self._serving else []
+
+    @property
+    def _able(self) -> bool:
+        return any(executor.able for executor in self._members)
+
+    @property
+    def _missing(self) -> bool:
+        return len(self._members) - len(self._retiring) < self._size.processes
+
+    def _can_run(self, queue: QueueState) -> bool:
+        """Returns whether an executor accepts events of the queue. A retiring one may have used its allowance."""
+        able = (executor for executor in self._members if executor.able)
+        return any(executor not in self._retiring or executor.allowance(queue.declaration) > 0 for executor in able)
+
+    # Starting and stopping
+
+    def start(self, first: ExecutorProcess | None = None) -> None:
+        """Starts the missing executors. Adopts ``first``, which has already imported the application."""
+        if self.stopping:
+            return
+        if first is not None and first.status is None:
+            first.listen(self._received, self._died)
+            self._members.append(first)
+            self._serve_in(first)
+        while self._missing:
+            self._members.append(self.start_one())
+
+    def start_one(self, alone: bool = False) -> ExecutorProcess:
+        """Starts an executor that reports to this pool. With ``alone``, it is the quarantine executor."""
+        # After a failed start the application is imported again, because its files may have been corrected.
+        executor = self._executors.start(None if self._start_failed else self._template, alone=alone)
+        executor.listen(self._received, self._died)
+        return executor
+
+    def _serve_in(self, executor: ExecutorProcess) -> None:
+        """Tells the executor what to serve. If one thread is enough, its workers get the main thread."""
+        single = len(self.declarations) == 1 and self._size.bounds(self.declarations[0]).each == 1
+        executor.serve(
+            self.declarations, 1 if single or (executor.alone and self._size.threads) else self._size.threads
+        )
+
+    def _dispatcher_for(self, declarations: list[QueueDeclaration]) -> Dispatcher:
+        def later(queue: QueueState, seconds: float) -> None:
+            self._timers.at(f"feed {queue.name}", seconds, self.feed)
+
+        queues = [self._deliveries.queues[declaration.name] for declaration in declarations]
+        for queue, declaration in zip(queues, declarations, strict=True):
+            queue.declaration = declaration
+        return Dispatcher(self._size, queues, self._members, self._executors, self.run, later)
+
+    def serve(self) -> None:
+        """Makes this pool the one that runs the events of its queues."""
+        self._serving = True
+        self._dispatcher = self._dispatcher_for(self.declarations)
+        for queue in self.served:
+            queue.attach(self.feed, self._quarantine.arrived)
+            if not self._able and queue.former is None:  # on RabbitMQ, returned events would lose their order
+                self._deliveries.unsubscribe(queue)
+        if self._able:
+            self._subscribe()
+        self.feed()
+
+    def _subscribe(self) -> None:
+        again = [queue.name for queue in self.served if queue.cannot_start]
+        if again:
+            log.warning("%s can start again", ", ".join(again))
+        for queue in self.served:
+            queue.cannot_start = ""
+            bounds = self._dispatcher.bounds[queue.name]
+            self._deliveries.subscribe(queue, bounds.executors, bounds.total)
+
+    def stop(self) -> list[ExecutorProcess]:
+        """Stops taking events and starting executors. Returns the remaining executors."""
+        self._serving, self.stopping = False, True
+        return self._all_executors()
+
+    def _all_executors(self) -> list[ExecutorProcess]:
+        alone = self._quarantine.executor
+        return [*self._members, *([] if alone is None else [alone])]
+
+    # Messages from its executors
+
+    def _received(self, executor: ExecutorProcess, message: Any) -> None:
+        match message:
+            case Failed() if _misplaced(executor, message):
+                self._move_to_main_thread(executor, message)
+            case Failed(kind=FailureKind.FAILED) if executor.events[message.places[0]] in executor.excused:
+                self._run_again(executor, message, "another queue may have blocked its event loop")
+            case Done() | Failed():
+                self._finished(executor, message)
+            case GaveBack(places):
+                for queue in self._settlement.wait_again(executor.take(places), executor.alone):
+                    self._deliveries.share(queue)
+                    queue.feed()
+            case Stacks(stacks):
+                executor.noted(stacks)
+            case Progressed(events):
+                executor.progressed(events)
+                return
+            case Logged():
+                self._log.logged(message)
+                return
+            case Declared():
+                if executor.process is not None and not self._start_failed and not self.stopping:
+                    self._executors.make_template(executor, message, self._template)
+                self._serve_in(executor)
+            case Ready(pools):
+                if not self.first_start.done():
+                    self._compare_with(pools)
+                self._became_ready(executor)
+            case Unable(reasons) if not self.stopping:
+                self._unable(executor, reasons)
+            case StartFailed(outdated=True):
+                executor.end()
+                self._executors.on_update()
+            case StartFailed(reason):
+                executor.end()
+                self.cannot_start(dict.fromkeys(self.names, reason))
+        self.feed()
+
+    def _finished(self, executor: ExecutorProcess, outcome: Done | Failed) -> None:
+        number = len(outcome.places)
+        self._settlement.settle(executor.take(outcome.places), outcome)
+        executor.done[outcome.queue] += number
+        executor.memory = outcome.memory
+        queue = self._deliveries.queues[outcome.queue]
+        queue.measured(outcome.seconds, number)
+        self._dispatcher.ran(queue, outcome.seconds)
+        self._deliveries.adapt(queue)
+        self._feed_elsewhere([queue])
+        self._recycle_if_due(executor, queue)
+
+    def _compare_with(self, pools: list[ConnectionPool]) -> None:
+        """Warns about each pool of database connections that is too small for the events of one executor."""
+        for pool in pools:
+            at_once = self._size.at_once(self.declarations, pool.for_plain, pool.for_async)
+            if at_once > pool.enough_for:
+                text = "one executor runs up to %d events of %s at a time, but %s, or run fewer events in a process"
+                log.warning(text, at_once, in_short(self.names), pool.shortage)
+
+    def _became_ready(self, executor: ExecutorProcess) -> None:
+        was_able = self._able
+        executor.ready = True
+        self._failures, self._start_failed = 0, False
+        self._log.executor_started(self.names)
+        if executor.alone:
+            return
+        self._retiring = dict.fromkeys(self._retiring, True)
+        self._end_replaced()
+        if not self.first_start.done():
+            self.first_start.set_result({})
+        if self._serving and not (was_able and all(queue.executors for queue in self.served)):
+            self._subscribe()
+
+    def _unable(self, executor: ExecutorProcess, reasons: dict[str, str]) -> None:
+        reasons = {name: reason for name, reason in reasons.items() if name in self.names}
+        if executor.alone or len(reasons) == len(self.declarations):
+            executor.end()
+            # Workers that need the main thread can start in their own executor. The last one keeps this pool.
+            misplaced = {name: reason for name, reason in reasons.items() if wants_main_thread(reason)}
+            movable = misplaced and executor.shared and not executor.alone
+            if not (movable and self._leave_shared_threads(misplaced)):
+                self.cannot_start(reasons)
+            return
+        self._give_away(reasons)
+        self._serve_in(executor)
+
+    def _leave_shared_threads(self, reasons: dict[str, str]) -> bool:
+        """Gives each queue in ``reasons`` its own executors. If no other queue remains, the last one keeps this pool,
+        with the size that it has declared. Returns False if there is nothing to change."""
+        if len(self.declarations) == 1 and self._size.threads is None:
+            return False
+        if leaving := dict(list(reasons.items())[: len(self.declarations) - 1]):
+            self._give_away(leaving)
+        if len(leaving) < len(reasons):
+            self._size = PoolSize(self.declarations[0].processes or 1)
+            for executor in self._members:
+                executor.end()
+            if self._serving:
+                self.serve()
+        return True
+
+    def _give_away(self, reasons: dict[str, str]) -> None:
+        """Moves the queues named in ``reasons`` to other pools, and recalls their unstarted events."""
+        given = [declaration for declaration in self.declarations if declaration.name in reasons]
+        self.declarations = [declaration for declaration in self.declarations if declaration.name not in reasons]
+        if self._serving:
+            self._dispatcher = self._dispatcher_for(self.declarations)
+        self._split(given, reasons)
+        for executor in self._all_executors():
+            for name in reasons:
+                if executor.load.get(name):
+                    executor.send(Recall(name))
+
+    def _move_to_main_thread(self, executor: ExecutorProcess, failed: Failed) -> None:
+        """The worker seems to need the main thread, so its queue moves to another executor. If that need is certain,
+        the event runs again there and no attempt is counted. Otherwise the event has failed like any other."""
+        is_ours = failed.queue in self.names and not self.stopping
+        if is_ours and not self._leave_shared_threads({failed.queue: "its worker needs the main thread"}):
+            executor.end()  # it is the pool's only queue, so it will have the next executor to itself
+        if not failed.needs_main_thread:
+            self._finished(executor, failed)
+            return
+        self._run_again(executor, failed, "it did not have the main thread")
+
+    def _run_again(self, executor: ExecutorProcess, failed: Failed, why: str) -> None:
+        events = executor.take(failed.places)
+        for event in events:
+            text = "%s runs again, and no attempt is counted, because %s: %s"
+            log.warning(text, event_name(event.delivery), why, failed.error)
+        for queue in self._settlement.wait_again(events):
+            queue.feed()
+
+    def _leave_blocked_loop(self, executor: ExecutorProcess, running: list[Busy]) -> None:
+        """Gives each queue that may have blocked the shared event loop its own executor, and the other queues a new
+        one. The running events go on. If they are of several queues, a failure may be another's fault."""
+        names = sorted({busy.queue.name for busy in running})
+        if len(names) > 1:
+            executor.excused.update(event for slot in executor.running() for event in slot)
+        if not executor.able or not self._serving or len(self.declarations) == 1:
+            return
+        log.warning(
+            "the event loop that async queues share was blocked while %s ran, so each of these gets an executor of"
+            " its own. Move blocking calls into asyncio.to_thread, or declare their worker with dedicated=True",
+            ", ".join(names),
+        )
+        leaving = [name for name in names if name in self.names][: len(self.declarations) - 1]
+        for name in leaving:
+            self._deliveries.queues[name].former = executor
+        self._give_away(dict.fromkeys(leaving, BLOCKS_LOOP))
+        executor.end()
+        if executor not in self._retiring:
+            self._retire(executor)
+
+    def cannot_start(self, reasons: dict[str, str]) -> None:
+        """Records why the workers of these queues cannot start, and logs each reason once."""
+        if not self.first_start.done():
+            self.first_start.set_result(reasons)
+        if self._serving:
+            news: dict[str, list[str]] = {}
+            for name, reason in reasons.items():
+                queue = self._deliveries.queues[name]
+                if reason != queue.cannot_start:
+                    queue.cannot_start = reason
+                    news.setdefault(reason, []).append(name)
+            for reason, names in news.items():
+                text = "%s cannot start; Postroom keeps trying. The reason:\n%s"
+                log.error(text, ", ".join(names), reason.strip())
+
+    # Events for its executors
+
+    def feed(self) -> None:
+        """Sends waiting events to the executors that have room."""
+        if not self._serving:
+            return
+        self._dispatcher.feed()
+        if self._quarantine.executor is not None or [queue for queue in self._dispatcher.queues if queue.alone]:
+            self._quarantine.feed()
+
+    def _feed_elsewhere(self, queues: Iterable[QueueState]) -> None:
+        """For each queue that has moved to another pool, lets that pool start its waiting events. The events that
+        have just ended here may have counted against its limits or its concurrency."""
+        for queue in queues:
+            if queue.feed != self.feed:
+                queue.feed()
+
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
+        """Sends events to the executor, and checks time limits until no executor of the pool has events."""
+        work = executor.assign(queue.name, events, slots)
+        if queue.declaration.prefork is None:
+            executor.send(work)
+        else:
+            for event in events:
+                event.noted = True
+            self._settlement.tasks.start(self._send_noted(executor, events, work))
+        self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+        if queue.declaration.recycle_events is not None:
+            self._recycle_if_due(executor, queue)
+
+    async def _send_noted(self, executor: ExecutorProcess, events: list[InFlightEvent], work: Work) -> None:
+        """Sends the events once the broker has recorded that they start."""
+        queue, began = self._deliveries.queues[work.queue], time.monotonic()
+        noted = executor.status is None and await self._settlement.note_starts(events)
+        queue.note_seconds += (time.monotonic() - began - queue.note_seconds) / 10
+        if executor.status is not None:  # its events have been taken back
+            return
+        if noted and not executor.stopping:
+            executor.send(work)
+        else:
+            self._received(executor, GaveBack([item.place for item in work.items]))
+
+    def _check_executors(self) -> None:
+        if self._serving:
+            self._rebalance()
+        self._end_replaced()
+        for executor in self._all_executors():
+            if executor.ready and executor.events:
+                self._timers.at("check", CHECK_INTERVAL, self._check_executors)
+                if self._shares_loop(executor) and (running := self._loops[executor].check(executor)):
+                    self._leave_blocked_loop(executor, running)
+                self._limits.enforce(executor)
+                if executor.stopping and self._size.threads and not executor.alone and executor not in self._retiring:
+                    self._retire(executor)  # the pool's other threads need not wait for its end
+
+    def _shares_loop(self, executor: ExecutorProcess) -> bool:
+        """Returns whether this is the executor of the small async queues. A pool with a size is never split."""
+        shared = executor.shared and not executor.alone and self._size.threads is None
+        return shared and self.declarations[0].kind.is_async
+
+    def _rebalance(self) -> None:
+        """Adapts the prefetch of the busy queues to their share of the pool, and moves events that wait too long."""
+        busy = [queue for queue in self.served if queue.waiting or self._dispatcher.held(queue)]
+        for queue, slots in self._dispatcher.expected_slots(busy).items():
+            queue.slots = slots
+            self._deliveries.adapt(queue)
+        running: dict[str, dict[ExecutorProcess, list[float]]] = {}
+        for executor in self._members:
+            for each in executor.busy() if executor.ready else ():
+                running.setdefault(each.queue.name, {}).setdefault(executor, []).append(each.seconds)
+        for queue in busy:
+            if not queue.is_batch:
+                self._recall_if_slow(queue, running.get(queue.name, {}))
+                self._share_if_stalled(queue, running.get(queue.name, {}))
+
+    def _recall_if_slow(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
+        """Takes back the events that were sent ahead if they turn out to be slow, so that they can run elsewhere in
+        the pool or make way for another queue. ``running`` has the run times so far."""
+        total = self._dispatcher.bounds[queue.name].total
+        for executor, seconds in running.items():
+            slots = executor.slots[queue.name]
+            ahead = executor.load[queue.name] - slots
+            if ahead and len(seconds) >= slots and (self._size.threads or slots < total):
+                mean = max(queue.mean or 0.0, min(seconds) if min(seconds) > MAX_WAIT_AHEAD else 0.0)
+                if mean * -(-ahead // slots) > MAX_WAIT_AHEAD:
+                    queue.mean = mean  # so that they are not sent ahead again
+                    executor.send(Recall(queue.name))
+
+    def _share_if_stalled(self, queue: QueueState, running: dict[ExecutorProcess, list[float]]) -> None:
+        """Offers waiting events to other consumers, once a second, while all of the queue's slots stay busy."""
+        everywhere = [each for seconds in running.values() for each in seconds]
+        stalled = min(everywhere) if len(everywhere) >= queue.slots else 0.0
+        if stalled < prefetch.HELD_SECONDS:
+            queue.stall = prefetch.HELD_SECONDS
+        elif stalled > queue.stall:
+            queue.stall = stalled + prefetch.HELD_SECONDS
+            queue.mean = max(queue.mean or 0.0, stalled)
+            self._deliveries.adapt(queue)
+            self._deliveries.share(queue, partial(self._recall, queue))
+
+    def _recall(self, queue: QueueState) -> None:
+        for executor in self._members:
+            if executor.ready and executor.load.get(queue.name, 0) > executor.slots.get(queue.name, 0):
+                executor.send(Recall(queue.name))
+
+    # Recycling and deaths
+
+    def _recycle_if_due(self, executor: ExecutorProcess, queue: QueueState) -> None:
+        """Replaces an executor that reaches the ``recycle_events`` of a queue that it runs, or a memory limit. It
+        works within its ``allowance`` until the new one is ready."""
+        if self.stopping or executor in self._retiring:
+            self._end_replaced()
+            return
+        spent = executor.is_spent(queue.declaration)
+        if executor.alone:
+            if spent and not executor.events:
+                executor.end()
+        elif spent or (executor.memory and any(_is_over_memory(executor, each) for each in self.declarations)):
+            self._retire(executor)
+
+    def _retire(self, executor: ExecutorProcess) -> None:
+        self._retiring[executor] = False
+        self.start()
+
+    def _end_replaced(self) -> None:
+        """Ends the retiring executors whose successors are ready. Each first starts its last ``recycle_events``."""
+        for executor, replaced in self._retiring.items():
+            if replaced and not executor.stopping and not executor.has_unstarted_counted():
+                executor.end()
+
+    def _died(self, executor: ExecutorProcess, status: int) -> None:
+        how = OVERDUE if executor.overdue else how_it_ended(status)
+        idle = executor.able and not executor.done and not executor.running()
+        had = dict.fromkeys(self._deliveries.queues[event.delivery.queue] for event in executor.events.values())
+        for event in executor.take_finished():
+            self._settlement.consumed([event], None)
+        if not executor.alone:
+            self._members.remove(executor)
+            self._loops.pop(executor, None)
+            self._retiring.pop(executor, None)
+        for queue in self._deliveries.queues.values():
+            if queue.former is executor:
+                queue.former = None
+        fed = self._quarantine.died(executor, how)
+        if not self.stopping:
+            self._replace(executor, how, idle)
+        for queue in fed:
+            queue.feed()
+        self._feed_elsewhere(had)
+
+    def _replace(self, executor: ExecutorProcess, how: str, idle: bool) -> None:
+        if not executor.ready:
+            if not executor.stopping and executor.pid:  # if only the fork has failed, an import may succeed
+                self.cannot_start(dict.fromkeys(self.names, f"its executor {how} while it started"))
+            self._failures += 1
+            self._start_failed = True
+            if not executor.alone:  # an ordinary executor may still be starting
+                for queue in self.served:
+                    if not self._can_run(queue):
+                        self._deliveries.unsubscribe(queue)
+        elif not executor.stopping or (not executor.killed and (executor.status or executor.running())):
+            self._log.executor_died(self.names, how, executor.alone)
+            # If it died idle, no event caused that, and the next executor may die too. So back off.
+            self._failures += idle
+        delay = restart_delay(self._failures, random.random()) if self._failures else 0.0
+        if executor.alone:
+            self._quarantine.reopen(delay)
+        elif self._missing:
+            self._timers.at(f"start {len(self._members)}", delay, self.start)
+        self.feed()
+
+
+def _is_over_memory(executor: ExecutorProcess, queue: QueueDeclaration) -> bool:
+    return queue.recycle_memory is not None and executor.memory >= queue.recycle_memory
+
+
+def _misplaced(executor: ExecutorProcess, failed: Failed) -> bool:
+    """Returns whether the worker may have failed because it did not run on the main thread."""
+    if not executor.shared or executor.alone or failed.kind != FailureKind.FAILED:
+        return False
+    return failed.needs_main_thread or wants_main_thread(f"{failed.error}\n{failed.traceback}")

@@ -1,0 +1,453 @@
+"""The consumer's handle on an executor: its process, socket, scoreboard and events."""
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import socket
+import subprocess
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from msgspec import Struct, ValidationError
+
+from postroom.base.system.child_processes import python
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.core.executor.protocol import (
+    CANCELLED,
+    FINISHED,
+    PLACES,
+    READ_AT_ONCE,
+    RUNNING,
+    SENT,
+    SOFT_LIMIT,
+    STACKS,
+    Down,
+    DrainOutboxes,
+    Fork,
+    Forked,
+    Frames,
+    GetStacks,
+    Interrupted,
+    Item,
+    OutboxesDrained,
+    QueueDeclaration,
+    Scoreboard,
+    Serve,
+    Start,
+    StartFailed,
+    Stop,
+    Up,
+    Work,
+    frame,
+    new_scoreboard_file,
+)
+
+from .in_flight import InFlightEvent, InFlightState
+
+Callback = Callable[["ExecutorProcess", Any], None]
+
+ANSWER_TIMEOUT: Final = 1.0
+"""Seconds after which an executor that has not sent its stacks is assumed to hold the GIL in C."""
+
+
+class Busy(Struct, frozen=True):
+    """A slot of an executor in which ``event``, or a batch that begins with it, is running. ``since`` is the
+    monotonic start time, and ``seconds`` the run time so far. ``stack`` is the worker's last reported stack, if
+    any. ``limit`` is the soft time limit, and ``margin`` the seconds from there to the event's own hard limit."""
+
+    queue: QueueDeclaration
+    slot: int
+    event: InFlightEvent
+    since: float
+    seconds: float
+    stack: str
+    limit: float | None
+    margin: float | None
+
+    @property
+    def past_limit(self) -> float:
+        """Seconds since the event reached its soft time limit. Negative if it has not."""
+        return -math.inf if self.limit is None else self.seconds - self.limit
+
+    @property
+    def past_cancel(self) -> float:
+        """Seconds since the event was cancelled. Negative if it was not."""
+        return -math.inf if self.event.cancelled is None else self.since + self.seconds - self.event.cancelled.at
+
+
+class ExecutorProcess:
+    """One executor process, which ``spawn`` or ``fork`` starts. If ``serves`` is false, it is a template or runs
+    hooks. With ``alone``, it runs suspects, one at a time. ``forget`` is called first when it has ended."""
+
+    def __init__(
+        self,
+        grace: float,
+        loop: asyncio.AbstractEventLoop,
+        serves: bool = True,
+        alone: bool = False,
+        forget: Callable[["ExecutorProcess"], None] = lambda _: None,
+    ) -> None:
+        self._sock, self._inherited = socket.socketpair()
+        self._forget = forget
+        for end in (self._sock, self._inherited):
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+        self.listen(lambda *_: None, lambda *_: None)
+        self._grace = max(0.1, grace)  # with less, no worker would have time to stop
+        self._sock.setblocking(False)
+        self._loop = loop
+        self._frames = Frames(Up)
+        self._unsent = bytearray()
+        self._scoreboard = Scoreboard(new_scoreboard_file())
+        self.queues: dict[str, QueueDeclaration] = {}
+        self.events: dict[int, InFlightEvent] = {}  # by place on the scoreboard, oldest first
+        self.load: dict[str, int] = {}  # the number of these events in each queue
+        self.slots: dict[str, int] = {}  # how many of them may run at a time, for the queues that have any
+        self.overdue: set[InFlightEvent] = set()  # events past their hard time limit
+        self.excused: set[InFlightEvent] = set()  # another queue may have blocked their event loop
+        self.alone = alone
+        self.shared = False  # its workers share several threads, so none has the main thread
+        self.serves = serves
+        self.ready = False
+        self.stopping = False
+        self.done: Counter[str] = Counter()  # the events that it has run, by queue
+        self.memory = 0  # peak usage, in bytes
+        self._recycling: list[QueueDeclaration] = []
+        self._latest_place = 0
+        self._recalled: set[int] = set()
+        self._stacks: dict[InFlightEvent, str] = {}
+        self._dump_by_signal: asyncio.TimerHandle | None = None
+        self._draining: deque[asyncio.Future[str]] = deque()  # one for each unanswered ``DrainOutboxes``
+        self.pid = 0  # unknown until a forked executor has sent it
+        self.status: int | None = None  # the exit status
+        self.process: subprocess.Popen[bytes] | None = None  # None if it is forked
+        self.killed = False
+        loop.add_reader(self._sock, self.read)
+
+    def spawn(self, start: Start) -> None:
+        """Starts a new process, which imports the application."""
+        fds = (self._inherited.fileno(), self._scoreboard.fd)
+        command = python("-m", "postroom.core.executor", *map(str, fds))
+        # The executor leads a process group, so that it can be killed with its children. On a terminal it stays in
+        # the foreground, so that a debugger can read the keyboard.
+        self.process = subprocess.Popen(command, pass_fds=fds, process_group=None if start.foreground else 0)
+        self._inherited.close()
+        self.pid = self.process.pid
+        self.send(start)
+
+    def fork(self, parent: "ExecutorProcess", is_template: bool) -> bool:
+        """Asks ``parent`` for a copy of itself. Returns False if it cannot be asked."""
+        try:
+            socket.send_fds(parent._sock, [frame(Fork(is_template))], (self._inherited.fileno(), self._scoreboard.fd))
+        except OSError:
+            return False
+        self._inherited.close()
+        return True
+
+    @property
+    def able(self) -> bool:
+        """Whether the executor accepts events."""
+        return self.ready and not self.stopping
+
+    def serve(self, queues: list[QueueDeclaration], threads: int | None) -> None:
+        """Tells the executor which queues to serve, on at most how many threads. It replies with ``Ready`` or
+        ``Unable``."""
+        self.queues = {queue.name: queue for queue in queues}
+        self.shared = self.shared or (threads != 1 and (threads is not None or len(queues) > 1))
+        self._recycling = [queue for queue in queues if queue.recycle_events is not None]
+        self.load = {queue.name: 0 for queue in queues}
+        self.send(Serve(list(self.queues), threads))
+
+    # Its events
+
+    def allowance(self, queue: QueueDeclaration) -> int:
+        """Returns how many more events of the queue the executor may get, given ``recycle_events`` and the size of
+        the scoreboard. A batch is never divided, so it may exceed ``recycle_events``."""
+        places = PLACES - 1 - len(self.events)
+        if queue.kind.is_batch and places < queue.batch_size:
+            return 0
+        return places if queue.recycle_events is None else min(places, self._left(queue))
+
+    def is_spent(self, ran: QueueDeclaration) -> bool:
+        """Returns whether ``recycle_events`` calls for a new executor, now that events of this queue have been sent
+        or have ended. It does at the latest when any queue has no allowance left."""
+        if ran.recycle_events is not None and self.done.total() + self.load[ran.name] >= ran.recycle_events:
+            return True
+        return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
+
+    def _left(self, queue: QueueDeclaration) -> int:
+        """Returns what is left of the queue's ``recycle_events``. A prefork queue counts the events of all queues."""
+        assert queue.recycle_events is not None
+        if queue.prefork is not None:
+            return queue.recycle_events - self.done.total() - len(self.events)
+        return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
+
+    def assign(self, queue: str, events: list[InFlightEvent], slots: int = 1) -> Work:
+        """Gives events of one queue their places, and returns the message that starts them. The executor then runs
+        ``slots`` of the queue's events at a time. For a batch worker they form one batch."""
+        items = []
+        place, taken = self._latest_place, self.events
+        for event in events:
+            # The next free place. A slow event keeps its place, however many others come and go.
+            place = place % (PLACES - 1) + 1
+            while place in taken:
+                place = place % (PLACES - 1) + 1
+            taken[place] = event
+            event.state, event.progress, event.void = InFlightState.RUNNING, None, False  # it may run again
+            message = event.delivery.message
+            items.append(Item(message.id, message.body, message.headers, message.published, place))
+        self._latest_place = place
+        self._scoreboard.mark_all([item.place for item in items], SENT)
+        self.load[queue] += len(items)
+        self.slots[queue] = min(slots, self.load[queue])
+        return Work(queue, items, self.slots[queue])
+
+    def take(self, places: Iterable[int]) -> list[InFlightEvent]:
+        """Removes and returns the events at these places on the scoreboard."""
+        taken = [self.events.pop(place) for place in places]
+        for place in self._recalled and self._recalled - self.events.keys():
+            self._recalled.remove(place)
+            self._scoreboard.recalled[place] = False
+        for event in taken:
+            self.load[event.delivery.queue] -= 1
+        self.slots = {queue: min(slots, self.load[queue]) for queue, slots in self.slots.items() if self.load[queue]}
+        self._limit_exit()
+        return taken
+
+    def take_finished(self) -> list[InFlightEvent]:
+        """Removes and returns the events that a dead executor had consumed but not yet reported."""
+        return self.take([place for place in self.events if self._scoreboard.states[place] == FINISHED])
+
+    def has_not_started(self, event: InFlightEvent) -> bool:
+        """Returns whether this executor holds the event and has not started it."""
+        return any(each is event and self._scoreboard.states[place] == SENT for place, each in self.events.items())
+
+    def is_async(self, event: InFlightEvent) -> bool:
+        return self.queues[event.delivery.queue].kind.is_async
+
+    def has_unstarted_counted(self) -> bool:
+        """Returns whether the executor has yet to start an event of a queue with ``recycle_events``."""
+        unstarted = (event for place, event in self.events.items() if self._scoreboard.states[place] == SENT)
+        return any(self.queues[event.delivery.queue].recycle_events is not None for event in unstarted)
+
+    def hold_back(self, event: InFlightEvent) -> bool:
+        """Keeps an event from starting here. Returns False if the executor does not hold it, or has started it."""
+        for place, each in self.events.items():
+            if each is event and self._scoreboard.states[place] == SENT:
+                self._recalled.add(place)
+                self._scoreboard.recalled[place] = True
+                return self._scoreboard.states[place] == SENT
+        return False
+
+    def busy(self) -> list[Busy]:
+        now = time.monotonic()
+        busy = []
+        for slot in range(self._scoreboard.slots):
+            place, since = self._scoreboard.occupant(slot)
+            event = self.events.get(place)
+            if event is not None:
+                queue = self.queues[event.delivery.queue]
+                usual, margin = self._time_limits(queue, event)
+                limit = self._scoreboard.limit(slot, since, usual)
+                margin = self._scoreboard.margin(slot, since, margin)
+                busy.append(Busy(queue, slot, event, since, now - since, self._stacks.get(event, ""), limit, margin))
+        return busy
+
+    @property
+    def loop_lag(self) -> float:
+        """The seconds by which the event loop is late. It is valid while an async event runs."""
+        return time.monotonic() - self._scoreboard.loop_due
+
+    def _time_limits(self, queue: QueueDeclaration, event: InFlightEvent) -> tuple[float | None, float | None]:
+        """Returns the event's ``Busy.limit`` and ``Busy.margin``. A batch has those of its most generous event."""
+        batches = self.running() if queue.kind.is_batch else ()
+        events = next((batch for batch in batches if event in batch), [event])
+        limits = {h.time_limits(each.delivery.message.headers, queue.timeout) for each in events}
+        return max(limits, key=lambda its: [math.inf if seconds is None else seconds for seconds in its])
+
+    def interrupt(self, busy: Busy) -> None:
+        """Raises EventCancelled in the slot's worker if its event was cancelled, and TimeLimitReached otherwise."""
+        reason = busy.limit if busy.event.cancelled is None else None
+        self._scoreboard.interrupt(busy.slot, busy.since, CANCELLED if reason is None else reason)
+        self.signal(SOFT_LIMIT)
+        if not self.stopping:  # it would not read the message
+            self.send(Interrupted())
+
+    def dump_stacks(self) -> None:
+        """Makes the executor write the stacks of all threads to stderr, by a signal if it does not answer in time."""
+        if self._dump_by_signal is None:
+            self.send(GetStacks(dump=True))
+            self._dump_by_signal = self._loop.call_later(ANSWER_TIMEOUT, self._signal_for_stacks)
+
+    def _signal_for_stacks(self) -> None:
+        self._dump_by_signal = None
+        if self.status is None:
+            self.signal(STACKS)
+
+    def noted(self, stacks: dict[int, str]) -> None:
+        """Stores the stacks that the executor has reported."""
+        if self._dump_by_signal is not None:
+            self._dump_by_signal.cancel()
+            self._dump_by_signal = None
+        self._stacks = {self.events[place]: stack for place, stack in stacks.items() if place in self.events}
+
+    def progressed(self, reports: list[tuple[str, str, Progress]]) -> None:
+        """Stores the progress that workers have reported, each as (queue, event id, progress)."""
+        latest = {(queue, event_id): progress for queue, event_id, progress in reports}
+        for event in self.events.values():
+            its = event.delivery.queue, event.delivery.message.id
+            event.progress = latest.get(its, event.progress)
+
+    def running(self) -> list[list[InFlightEvent]]:
+        """Returns the event or batch of each busy slot. For a dead executor, these were running when it died."""
+        batches: dict[str, list[InFlightEvent]] = {}
+        alone = []
+        for place, event in self.events.items():
+            if self._scoreboard.states[place] == RUNNING:
+                if self.queues[event.delivery.queue].kind.is_batch:
+                    batches.setdefault(event.delivery.queue, []).append(event)
+                else:
+                    alone.append([event])
+        return alone + list(batches.values())
+
+    # The socket
+
+    def listen(self, on_message: Callback, on_death: Callback) -> None:
+        """Sets the callbacks of the executor's owner. ``on_message`` receives each message. ``on_death`` receives the
+        exit status, which is negative if a signal killed the process."""
+        self._on_message, self._on_death = on_message, on_death
+
+    async def answer(self) -> Any:
+        """Takes over the callbacks and returns the executor's next message, or its exit status if it dies first."""
+        answer = self._loop.create_future()
+
+        def said(_: ExecutorProcess, what: Any) -> None:
+            if not answer.done():
+                answer.set_result(what)
+
+        self.listen(said, said)
+        return await answer
+
+    async def drain_outboxes(self, queues: list[str]) -> str:
+        """Has the executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
+        self._draining.append(answer := self._loop.create_future())
+        self.send(DrainOutboxes(queues))
+        return await asyncio.shield(answer)
+
+    def send(self, message: Down) -> None:
+        """Sends a message without blocking. If the process is dead, the message is dropped; ``on_death`` follows."""
+        data = frame(message)
+        if self._unsent:
+            self._unsent += data
+            return
+        try:
+            sent = self._sock.send(data)
+        except BlockingIOError:
+            sent = 0
+        except OSError:
+            return
+        if sent < len(data):
+            self._unsent += data[sent:]
+            self._loop.add_writer(self._sock, self._writable)
+
+    def _writable(self) -> None:
+        try:
+            sent = self._sock.send(self._unsent)
+        except BlockingIOError:
+            return
+        except OSError:
+            sent = len(self._unsent)
+        del self._unsent[:sent]
+        if not self._unsent:
+            self._loop.remove_writer(self._sock)
+
+    def read(self) -> bool:
+        """Reads and dispatches the executor's messages. Returns False if there was nothing to read."""
+        try:
+            data = self._sock.recv(READ_AT_ONCE)
+        except BlockingIOError:
+            return False
+        except OSError:
+            data = b""
+        if not data:
+            self._loop.remove_reader(self._sock)
+            if not self.pid:  # the fork has failed, so there is no process to reap
+                self.ended(1)
+            return False
+        try:
+            messages = self._frames.feed(data)
+        except ValidationError as error:
+            if self.queues:  # it has started, so the message is not its declarations
+                raise
+            messages = [StartFailed(f"an option of a queue or a worker has a value of the wrong type: {error}")]
+        for message in messages:
+            if isinstance(message, Forked):
+                self.pid = message.pid
+                if self.killed:
+                    self.kill()
+            elif isinstance(message, OutboxesDrained):
+                self._draining.popleft().set_result(message.problem)
+            else:
+                self._on_message(self, message)
+        return True
+
+    # Its end
+
+    @property
+    def was_cut_off(self) -> bool:
+        """Whether the consumer has killed it through no fault of its events. Being told to stop is not enough: an
+        executor then finishes its events, and one of them may crash it."""
+        return self.stopping and self.killed and not self.overdue
+
+    def end(self) -> None:
+        """Tells the executor to finish its running events and exit. If a thread of the application keeps it alive
+        after its last event and the grace period, it is killed."""
+        if self.stopping:
+            return
+        self.stopping = True
+        self.send(Stop())
+        self._limit_exit()
+
+    def _limit_exit(self) -> None:
+        """Starts the grace period of a stopping executor once it has no events, so that its workers get all of it."""
+        if self.stopping and not self.events:
+            self._loop.call_later(self._grace, self.kill)
+
+    def kill(self) -> None:
+        """Kills the executor, and its whole process group if it leads one."""
+        self.killed = True
+        if not self.pid or self.status is not None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            leads = os.getpgid(self.pid) == self.pid
+            (os.killpg if leads else os.kill)(self.pid, signal.SIGKILL)
+
+    def signal(self, number: int) -> None:
+        assert self.pid, "process 0 would be the consumer's own group"
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+    def ended(self, status: int) -> None:
+        """Handles the exit of the process: reads its last messages, closes the socket and calls ``on_death``."""
+        self.status = status
+        self._forget(self)
+        if self.process is not None:
+            self.process.returncode = status
+        # Kill what it started and left behind. On macOS, a group without a process is a PermissionError.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if self.pid:
+                os.killpg(self.pid, signal.SIGKILL)
+        while self.pid and self.read():
+            pass
+        self._loop.remove_reader(self._sock)
+        self._loop.remove_writer(self._sock)
+        self._sock.close()
+        self._inherited.close()
+        for answer in self._draining:
+            answer.set_result("its executor has ended")
+        self._on_death(self, status)
+        self._scoreboard.close()

@@ -1,0 +1,182 @@
+"""Starts and reaps the executors of a consumer.
+
+An executor either imports the application itself, or is forked from a *template*: an idle copy of an executor, made
+right after its import.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Callable
+from typing import Final
+
+from postroom.base.policy.blame import how_it_ended
+from postroom.base.system.child_processes import PR_SET_CHILD_SUBREAPER, prctl
+from postroom.brokers.questions import Cancelling
+from postroom.core.executor.protocol import Declared, Recall, Start, StartFailed
+from postroom.errors import DeclarationError
+
+from .executor_process import ExecutorProcess
+from .in_flight import InFlightEvent
+
+log = logging.getLogger("postroom")
+
+FORK_TIMEOUT: Final = 20.0  # seconds after which a template that has not forked is killed
+
+
+class Updated(DeclarationError):
+    """No executor can start, because Postroom itself was updated while this consumer ran."""
+
+
+class Template:
+    """Holds the template for one version of the code, once ``Executors.make_template`` has made it."""
+
+    def __init__(self) -> None:
+        self.process: ExecutorProcess | None = None
+        self.is_impossible = False  # the reason has been logged
+
+    def discard(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+            self.process = None
+
+
+class Executors:
+    """All executors of this consumer. ``grace`` is the seconds that one gets to exit, and ``kill_after`` the seconds
+    from a soft time limit to the hard one. ``on_update`` is called if Postroom itself was updated after the first
+    executor started, so that no further one can start."""
+
+    def __init__(
+        self,
+        start: Start,
+        grace: float,
+        kill_after: float,
+        loop: asyncio.AbstractEventLoop,
+        on_update: Callable[[], None],
+    ) -> None:
+        self._start = start
+        self.grace = grace
+        self.kill_after = kill_after
+        self._loop = loop
+        self._processes: list[ExecutorProcess] = []
+        self.on_update = on_update
+        self.template = Template()
+        """The template of the code that is being served."""
+        self._any_started = False
+        loop.add_signal_handler(signal.SIGCHLD, self._reap)
+
+    def start(self, template: Template | None = None, serves: bool = True, alone: bool = False) -> ExecutorProcess:
+        """Starts an executor: by a fork if there is a template, and otherwise as a new process. For ``serves`` and
+        ``alone``, see ``ExecutorProcess``."""
+        executor = self._add(serves, alone)
+        parent = None if template is None else template.process
+        if parent is None or not self._fork(executor, parent, is_template=False):
+            executor.spawn(self._start)
+        return executor
+
+    def make_template(self, executor: ExecutorProcess, declared: Declared, template: Template) -> None:
+        """Forks the executor into a template, unless there is one or forking is unsafe. The executor must not yet
+        have been told what to serve."""
+        if not self._start.forks or (template.process is not None and template.process.status is None):
+            return
+        obstacle = declared.fork_obstacle
+        if not obstacle and not prctl(PR_SET_CHILD_SUBREAPER, 1):
+            obstacle = "this system does not let the consumer adopt forked processes"
+        if obstacle:
+            if not template.is_impossible:
+                log.info("each executor imports the application itself, because %s", obstacle)
+            template.is_impossible = True
+            return
+        template.process = self._add(serves=False, alone=False)
+        if not self._fork(template.process, executor, is_template=True):
+            template.process.ended(1)
+
+    def _add(self, serves: bool, alone: bool) -> ExecutorProcess:
+        executor = ExecutorProcess(self.grace, self._loop, serves, alone, self._processes.remove)
+        self._processes.append(executor)
+        return executor
+
+    def _fork(self, executor: ExecutorProcess, parent: ExecutorProcess, is_template: bool) -> bool:
+        def check() -> None:
+            if executor.status is None and not executor.pid:
+                parent.kill()
+
+        if not executor.fork(parent, is_template):
+            return False
+        if not is_template:
+            self._loop.call_later(FORK_TIMEOUT, check)
+        return True
+
+    async def first(self, template: Template | None = None, serves: bool = True) -> tuple[ExecutorProcess, Declared]:
+        """Starts an executor, waits until it has imported the application, and returns it with the declarations.
+        Raises DeclarationError if the import fails, and ChildProcessError if the executor dies without reporting an
+        error."""
+        executor, answer = self.start(template, serves), None
+        try:
+            answer = await executor.answer()
+        finally:
+            if not isinstance(answer, Declared):
+                executor.kill()
+        if isinstance(answer, Declared):
+            self._any_started = True
+            return executor, answer
+        if not isinstance(answer, StartFailed):
+            raise ChildProcessError(f"the executor {how_it_ended(answer)} while it started")
+        if answer.outdated:
+            if self._any_started:
+                self.on_update()
+            raise Updated(answer.reason)
+        raise DeclarationError(answer.reason)
+
+    @property
+    def all(self) -> list[ExecutorProcess]:
+        """The live executors, except templates and the one that runs hooks."""
+        return [executor for executor in self._processes if executor.serves]
+
+    def recall(self, event: InFlightEvent, how: Cancelling) -> bool:
+        """Recalls the event from its executor if it has not started. Returns whether the event can be cancelled:
+        because it has not started, or because ``how`` allows stopping a running event."""
+        for executor in self.all:
+            if executor.hold_back(event):
+                if not executor.alone:
+                    executor.send(Recall(event.delivery.queue))
+                return True
+        return how is not Cancelling.UNSTARTED
+
+    def has_not_started(self, event: InFlightEvent) -> bool:
+        """Returns whether an executor holds the event and has not started it."""
+        return any(executor.has_not_started(event) for executor in self.all)
+
+    def events(self, queue: str) -> list[InFlightEvent]:
+        """Returns the events of the queue that the executors hold."""
+        return [event for executor in self.all for event in executor.events.values() if event.delivery.queue == queue]
+
+    def load(self, queue: str) -> int:
+        """Returns how many events of the queue the executors hold."""
+        return sum(executor.load.get(queue, 0) for executor in self._processes)
+
+    async def drain_outboxes(self, queues: list[str]) -> str:
+        """Has an executor publish the outboxes' rows for these queues. Returns the problem, if there is one."""
+        executor = next((each for each in self.all if each.able), None)
+        return "no executor is ready" if executor is None else await executor.drain_outboxes(queues)
+
+    def close(self) -> None:
+        """Kills all executors. Stops reaping, because a SIGCHLD while the loop closes would print a traceback."""
+        for executor in self._processes:
+            executor.kill()
+        self._loop.remove_signal_handler(signal.SIGCHLD)
+
+    def _reap(self) -> None:
+        # Reap any child, because the consumer inherits orphans.
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return
+            if pid == 0:
+                return
+            for executor in [each for each in self._processes if not each.pid]:
+                executor.read()  # a forked one may have died right after it has sent its id
+            for executor in [each for each in self._processes if each.pid == pid]:
+                executor.ended(os.waitstatus_to_exitcode(status))

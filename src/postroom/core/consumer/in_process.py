@@ -1,0 +1,108 @@
+"""``process_queue --in-process``: the workers run in the consumer's own process, on its main thread.
+
+For pdb, coverage and other debuggers. The connection has its own thread, so it survives a breakpoint.
+"""
+
+import asyncio
+import logging
+import signal
+import sys
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, TypeVar
+
+from postroom.base.system.child_processes import handle_signal
+from postroom.base.system.endpoint import serve
+from postroom.base.system.threads import in_background
+from postroom.core.executor.callers_loop import CallersLoop
+from postroom.core.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
+from postroom.core.executor.protocol import Start
+from postroom.core.relay.until_empty import drain_outboxes
+from postroom.core.runtime.extension import ConsumerMoment
+from postroom.core.runtime.runtime import connect
+from postroom.core.runtime.worker_loop import current_loop
+
+from .choice import Choice, chosen
+from .health import Health
+from .inline import InlineConsumer
+from .log import Log
+from .metrics import MetricsWriter
+from .schedule_publisher import Schedules
+from .until_empty import UntilEmpty, in_time
+
+T = TypeVar("T")
+
+
+def run(
+    app: str,
+    queues: Choice,
+    flags: dict[str, str],
+    prints: bool,
+    health: tuple[str, int] | None,
+    until_empty: bool = False,
+) -> int:
+    """Consumes in this process until SIGTERM or SIGINT, and returns the exit status. ``prints`` writes a line to
+    stdout for every consumed event. ``/healthz`` at the address ``health`` always answers 200, even at a breakpoint.
+    With ``until_empty``, it also stops when nothing is ready or running. Raises PostroomError if the consumer cannot
+    start."""
+    named = queues if isinstance(queues, list) else []
+    declared = declare(Start(app, flags, [], True, queues=named))
+    before_serving(named)
+    if declared.broker_warning:
+        logging.getLogger("postroom").error("%s", declared.broker_warning)
+    serving = chosen(declared, queues)
+    broker, log, loop = connect(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
+    current_loop.set(workers_loop := CallersLoop())
+
+    def wait(coroutine: Coroutine[Any, Any, T]) -> T:
+        # The tasks that a lifespan has started run meanwhile.
+        return workers_loop.result(asyncio.run_coroutine_threadsafe(coroutine, loop))
+
+    log.keep_history(broker, declared, serving)
+    consumer = InlineConsumer(broker, loop, wait, log)
+    streams = sys.stdout, sys.stderr
+    surrounding = around_serving([queue.name for queue in serving])
+    sys.stdout, sys.stderr = streams  # an extension may redirect them, but a debugger needs them
+    for queue in serving:
+        consumer.start(queue.name)
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+        handle_signal(number, lambda *_: loop.call_soon_threadsafe(consumer.stop))
+    if health is not None:
+        wait(serve(health, {"/healthz": Health().page}))
+    wait(in_time(consumer.open(serving), broker) if until_empty else consumer.open(serving))
+    drain_unused_outbox()
+    schedules = Schedules(broker, consumer.deliveries.missed_ticks.is_blocked)
+    metrics = MetricsWriter(broker, log.metrics)
+    loop.call_soon_threadsafe(schedules.serve, serving)
+    writing = asyncio.run_coroutine_threadsafe(metrics.run(), loop)
+    emptying: Future[str] = Future()
+    if until_empty:
+        waiting = UntilEmpty(broker, consumer.deliveries, schedules, _drain_outboxes).wait()
+        emptying = asyncio.run_coroutine_threadsafe(waiting, loop)
+        emptying.add_done_callback(lambda _: loop.call_soon_threadsafe(consumer.stop))
+    _announce("ready")
+    with surrounding:
+        consumer.run()
+        problem = "" if emptying.cancel() else emptying.result()
+        if problem:
+            logging.getLogger("postroom").error("%s", problem)
+        _announce("stopping")
+    _announce("stopped")
+    writing.cancel()
+    wait(schedules.stop())
+    wait(metrics.finish())
+    wait(log.finish())
+    workers_loop.close()
+    return 1 if problem else 0
+
+
+async def _drain_outboxes(queues: list[str]) -> str:
+    return await asyncio.wrap_future(in_background(partial(drain_outboxes, queues)))
+
+
+def _announce(moment: ConsumerMoment) -> None:
+    for error in announce(moment):
+        logging.getLogger("postroom").error("%s", error)

@@ -1,0 +1,232 @@
+"""A consumer without executors, for ``process_queue --in-process`` and for draining queues in tests.
+
+Workers run in the consumer's process, one event or batch at a time, without time limits. Deliveries, verdicts and
+queue limits work as in any other consumer.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from postroom.base.policy.verdict import Moment
+from postroom.base.wire.headers import marked
+from postroom.base.wire.message import Headers, Message
+from postroom.brokers.base import Broker
+from postroom.brokers.session import Delivery
+from postroom.core.executor import burial
+from postroom.core.executor.async_worker import consume_here
+from postroom.core.executor.consume import consume_batch, consume_one
+from postroom.core.executor.lifespans import Lifespans
+from postroom.core.executor.protocol import (
+    SENT,
+    Done,
+    Failed,
+    Item,
+    Logged,
+    QueueDeclaration,
+    Scoreboard,
+    new_scoreboard_file,
+)
+from postroom.core.executor.report import Report
+from postroom.core.executor.runner import QueueRunner
+from postroom.core.executor.slot import Slot
+from postroom.core.queues import registry
+
+from .deliveries import Deliveries
+from .in_flight import InFlightEvent, InFlightState
+from .log import Log, name
+from .queue_state import QueueState
+from .settlement import current_moment
+
+log = logging.getLogger("postroom")
+
+FINISH_TIMEOUT = 2.0  # seconds to settle the remaining events at shutdown
+
+InlineOutcome = tuple[list[InFlightEvent], Done | Failed, BaseException | None]
+"""The events of one run, their outcome, and the exception that the worker raised, if any."""
+
+Job = Callable[[], None]
+
+
+class InlineConsumer:
+    """Runs workers on the thread that calls ``run``, and everything else on ``loop``. ``wait`` must run a coroutine
+    on that loop and return its result. Async workers run on ``current_loop``, which the caller sets."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        loop: asyncio.AbstractEventLoop,
+        wait: Callable[[Coroutine[Any, Any, Any]], Any],
+        log: Log,
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
+        self.reports: dict[str, Report] = {}
+        self.deliveries = Deliveries(broker, loop, "in-process", log, self, moment=moment)
+        self.settlement = self.deliveries.settlement
+        self._log = log
+        self._loop = loop
+        self._wait = wait
+        self._lifespans = Lifespans()
+        self._scoreboard = Scoreboard(new_scoreboard_file(), 1)
+        self._slot = Slot(self._scoreboard)
+        self._messages: list[Done | Failed | Logged] = []  # what an executor would send
+        self._errors: dict[int, BaseException] = {}  # what workers have raised, by the place of the event
+        self.outcomes: list[InlineOutcome] = []
+        self._calls: deque[Job] = deque()  # pending calls of on_buried hooks
+        self._changed = asyncio.Event()
+        self._stopping = False
+        self._finishing: asyncio.Task[None] | None = None
+
+    async def open(self, serving: list[QueueDeclaration]) -> None:
+        await self.deliveries.session.open()
+        self.serve(serving)
+
+    def run(self) -> None:
+        """Consumes until ``stop``, and disconnects."""
+        try:
+            while (job := self._wait(self._next())) is not None:
+                job()
+        finally:
+            self._wait(self.deliveries.session.close())
+            try:
+                for report in self.reports.values():
+                    report.runner.stop()
+            finally:
+                self._scoreboard.close()
+                self._lifespans.stop()
+
+    def stop(self) -> None:
+        """Stops taking events. ``run`` returns once the current ones are settled. Call this on the loop."""
+        self._stopping = True
+        for report in list(self.reports.values()):
+            report.runner.stopping.set()
+        self._changed.set()
+
+    def serve(self, serving: list[QueueDeclaration]) -> None:
+        """Subscribes to these queues. Call this on the loop."""
+        self.deliveries.serve(serving)
+        for queue in self.deliveries.queues.values():
+            if queue.prefetch is None:
+                queue.attach(self._changed.set)
+                self.deliveries.subscribe(queue, 1, queue.declaration.concurrency or 1)
+
+    async def _next(self) -> Job | None:
+        """Settles finished events, then returns the next job for the workers' thread, or None at shutdown."""
+        outcomes, self.outcomes = self.outcomes, []
+        self.settle(outcomes)
+        while self._finishing is None or not self._finishing.done():
+            if self._calls:
+                return self._calls.popleft()
+            if not self._stopping:
+                for _, queue in sorted(self.deliveries.queues.items()):
+                    if events := self.take(queue):
+                        for event in events:
+                            event.state = InFlightState.RUNNING
+                        if queue.declaration.prefork is not None and not await self.settlement.note_starts(events):
+                            self.settlement.wait_again(events)
+                            self._loop.call_soon(self._changed.set)
+                            continue
+                        for event in events:
+                            if marked(event.delivery.message.headers):
+                                await self.settlement.note_alone(event)
+                        return partial(self.consume, queue, events)
+            elif self._finishing is None:
+                self._finishing = self._loop.create_task(self._finish())
+            self._changed.clear()
+            await self._changed.wait()
+        return None
+
+    def take(self, queue: QueueState) -> list[InFlightEvent]:
+        """Removes and returns the queue's next event or batch, or an empty list if none may start now."""
+        if queue.alone:
+            return queue.alone.popleft()
+        events, due = queue.next(1, lambda _: ((), ())) if queue.waiting else ([], None)
+        if due is not None:
+            self._loop.call_later(max(0.001, due), self._changed.set)
+        return events
+
+    def settle(self, outcomes: list[InlineOutcome]) -> None:
+        for events, outcome, _ in outcomes:
+            self.settlement.settle(events, outcome)
+
+    async def _finish(self) -> None:
+        for queue in self.deliveries.queues.values():
+            self.deliveries.unsubscribe(queue)
+        await self.settlement.finish(FINISH_TIMEOUT)
+        self._changed.set()
+
+    async def record(self, event: Delivery, headers: Headers) -> str:
+        """Implements ``Hooks.record``."""
+        errors = await self._call(burial.record, event, headers) if burial.recorders(event.queue, headers) else []
+        return "; ".join(map(repr, errors))
+
+    async def notify(self, event: Delivery, headers: Headers) -> None:
+        """Implements ``Hooks.notify``."""
+        if burial.listeners():
+            await self._call(partial(burial.notify, lifespans=self._lifespans), event, headers)
+
+    async def _call(
+        self, hooks: Callable[[str, Message], list[BaseException]], event: Delivery, headers: Headers
+    ) -> list[BaseException]:
+        """Calls the hooks on the thread that runs the workers, and returns what they have raised."""
+        letter = Message(event.message.id, event.message.body, headers, event.message.published)
+        called: asyncio.Future[list[BaseException]] = self._loop.create_future()
+
+        def call() -> None:
+            errors = hooks(event.queue, letter)
+            self.buried(event, errors)
+            self._loop.call_soon_threadsafe(called.set_result, errors)
+
+        self._calls.append(call)
+        self._changed.set()
+        return await called
+
+    # On the thread that runs the workers
+
+    def buried(self, event: Delivery, errors: list[BaseException]) -> None:
+        """Logs the exceptions that the ``on_buried`` hooks raised for this event."""
+        for error in errors:
+            log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
+
+    def start(self, queue: str) -> Report:
+        """Starts the queue's worker, and before it the lifespans. Exceptions from their setup propagate."""
+        self._lifespans.start()
+        report = Report(
+            self.runner_for(queue),
+            self._scoreboard,
+            lambda *outcomes: self._messages.extend(outcomes),
+            errors=self._errors,
+        )
+        self.reports[queue] = report
+        return report
+
+    def runner_for(self, queue: str) -> QueueRunner:
+        return QueueRunner(registry.assignments()[queue])
+
+    def consume(self, queue: QueueState, events: list[InFlightEvent]) -> None:
+        """Consumes one event or one batch, and waits for it."""
+        report = self.reports.get(queue.name) or self.start(queue.name)
+        messages = [event.delivery.message for event in events]
+        items = [Item(m.id, m.body, m.headers, m.published, place) for place, m in enumerate(messages, 1)]
+        slot, runner = self._slot, report.runner
+        if runner.kind.is_async:
+            self._scoreboard.mark_all([item.place for item in items], SENT)
+            consume_here(report, items, slot)
+        elif runner.kind.is_batch:
+            consume_batch(report, items, slot)
+        else:
+            for item in items:
+                consume_one(report, item, slot, True)
+        report.flush()
+        for maintain in runner.maintenance:
+            maintain()
+        for outcome in self._messages:
+            if isinstance(outcome, Logged):
+                self._loop.call_soon_threadsafe(self._log.logged, outcome)
+                continue
+            error = self._errors.pop(outcome.places[0], None)
+            self.outcomes.append(([events[place - 1] for place in outcome.places], outcome, error))
+        self._messages.clear()

@@ -1,0 +1,212 @@
+"""What a consumer logs, counts and records in the history."""
+
+import asyncio
+import logging
+import sys
+import time
+from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from postroom.base.policy.failures import places
+from postroom.base.policy.verdict import Ack, Bury, Verdict
+from postroom.base.settings import HISTORY_OFF
+from postroom.base.text.printable import safe
+from postroom.base.wire import headers as h
+from postroom.brokers.base import Broker
+from postroom.brokers.session import Delivery
+from postroom.core.executor.protocol import Declared, Logged, QueueDeclaration
+from postroom.core.history.recorder import Kept, Recorder
+from postroom.core.history.store import HistoryStore
+
+from .metrics import Metrics
+
+_log = logging.getLogger("postroom")
+
+TRACEBACK_INTERVAL: Final = 3600.0  # seconds before the same traceback is logged again
+MAX_TRACEBACKS: Final = 1000  # distinct tracebacks to remember
+FLUSH_TIMEOUT: Final = 2.0  # seconds for which a shutdown waits for the history
+
+
+class Log:
+    """Logs what happens to events and executors, counts it in ``metrics`` and records it, so that all agree.
+    ``prints`` also writes a line to stdout for every consumed event. In all methods, ``seconds`` is the duration of
+    one attempt, or None if that is unknown."""
+
+    def __init__(self, prints: bool = False) -> None:
+        self.metrics = Metrics()
+        self._writes_consumed = prints or _log.isEnabledFor(logging.DEBUG)
+        self._prints = prints
+        self._tracebacks: OrderedDict[tuple[str, int], float] = OrderedDict()  # when each kind was last written
+        self._history: Recorder | None = None
+
+    def keep_history(self, broker: Broker, declared: Declared, queues: Sequence[QueueDeclaration]) -> None:
+        """Begins to record attempts, unless the history is turned off. Call it again after a reload."""
+        kept = {queue.name: Kept(queue.search_by, queue.keep_details) for queue in queues}
+        self.metrics.release = declared.release
+        if self._history is not None:
+            self._history.queues, self._history.release = {**self._history.queues, **kept}, declared.release
+        elif declared.history.url != HISTORY_OFF:
+            self._history = Recorder(HistoryStore(broker, declared.history), kept, declared.release)
+        self.metrics.unrecorded = self._history is None
+
+    async def finish(self) -> None:
+        """Writes the rest of the history at shutdown."""
+        if self._history is not None:
+            await asyncio.to_thread(self._history.close, FLUSH_TIMEOUT)
+
+    # Events
+
+    def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
+        self.metrics.consumed(events, seconds)
+        if self._history is not None:
+            self._history.record(events, seconds, "consumed")
+        if not self._writes_consumed:
+            return
+        took = "" if seconds is None else f" {duration(seconds)}"
+        for event in events:
+            self._write(logging.DEBUG, event, "ok%s", took)
+        if self._prints:
+            # The events are done even if printing fails: the terminal or pipe may be closed, or the disk full.
+            with suppress(OSError):
+                sys.stdout.write("".join(f"{safe(name(event))} ok{took}\n" for event in events))
+                sys.stdout.flush()
+
+    def verdict(
+        self, event: Delivery, verdict: Verdict, seconds: float | None = None, traceback: str = "", error: str = ""
+    ) -> None:
+        """Records that a failed or crashed event was buried or will be retried. ``error`` is the attempt's own."""
+        if isinstance(verdict, Ack):
+            return
+        headers, new = verdict.headers, self._new(event, traceback)
+        if isinstance(verdict, Bury):
+            reason = h.text(headers, h.REASON).rstrip(".")
+            self._not_consumed(event, seconds, "buried", error or reason, traceback)
+            text = "is a dead letter: %s; see: postroom dead show %s"
+            self._write(logging.ERROR, event, text, reason, f"{event.queue} {event.message.id}", traceback=new)
+            return
+        attempt, delay, error = h.number(headers, h.ATTEMPTS), verdict.delay, h.text(headers, h.LAST_ERROR)
+        self._not_consumed(event, seconds, "failed", error, traceback)
+        text = "attempt %d failed, next in %.1f s: %s"
+        fields = {"attempt": attempt, "next_try": delay}
+        self._write(logging.WARNING, event, text, attempt, delay, error, traceback=new, **fields)
+
+    def request_failed(self, event: Delivery, error: str, traceback: str, seconds: float) -> None:
+        """Logs a failed request, but only if its traceback is new: the caller gets the error, and may expect it."""
+        if self._history is not None:
+            self._history.record([event], seconds, "dropped", error, traceback)
+        if new := self._new(event, traceback):
+            self._write(
+                logging.WARNING, event, "failed, which is the answer to its request: %s", error, traceback=new
+            )
+
+    def needs_newer_code(self, event: Delivery, reason: str, delay: float) -> None:
+        """Records that the event waits for newer code. Only its first try is a warning."""
+        self._not_consumed(event, 0.0, "retried", f"it waits for newer code: {reason}")
+        level = logging.DEBUG if h.NEWER_SINCE in event.message.headers else logging.WARNING
+        self._write(level, event, "waits for newer code, next try in %.1f s: %s", delay, reason, next_try=delay)
+
+    def retry_requested(self, event: Delivery, delay: float, reason: str, seconds: float | None) -> None:
+        self._not_consumed(event, seconds, "retried", reason)
+        self._write(logging.INFO, event, "runs again in %g s: %s", delay, reason)
+
+    def republished(self, event: Delivery, reason: str, traceback: str, seconds: float) -> None:
+        """Records an attempt whose worker has published and logged its retry. Only a failure has a ``traceback``."""
+        self._not_consumed(event, seconds, "failed" if traceback else "retried", reason, traceback)
+
+    def dropped(self, event: Delivery, reason: str, seconds: float | None) -> None:
+        """Records that the worker raised ``Drop``, or that the event was cancelled."""
+        self._not_consumed(event, seconds, "dropped", reason)
+        self._write(logging.WARNING, event, "dropped: %s", reason)
+
+    def expired(self, event: Delivery, reason: str) -> None:
+        """Records that the event expired before it started."""
+        self._not_consumed(event, 0.0, "dropped", reason)
+        self._write(logging.INFO, event, "is not started: %s", reason)
+
+    def replaced(self, event: Delivery) -> None:
+        """Records that ``unique_by`` dropped the event in favour of a later one with the same key."""
+        self._not_consumed(event, 0.0, "dropped", "another event with the same key waits")
+        self._write(logging.DEBUG, event, "is dropped: another event with the same key waits")
+
+    def interrupted(self, events: Sequence[Delivery], why: str, seconds: float | None = None) -> None:
+        """Records that events of one queue have run without an outcome, and will run again."""
+        if self._history is not None:
+            self._history.record(events, seconds, "interrupted", why)
+
+    def logged(self, logged: Logged) -> None:
+        """Keeps the log lines of running events for the history."""
+        if self._history is not None:
+            for event_id, line in logged.lines:
+                self._history.logged(logged.queue, event_id, line)
+
+    def answered(self, event: Delivery, error: str) -> None:
+        """Logs that a request was answered with an error. ``error`` is the name of the exception."""
+        self._write(logging.INFO, event, "is answered with %s", error)
+
+    def runs_long(self, event: Delivery, seconds: float, limit: float, executor: int) -> None:
+        """Warns that the event has used half of its time limit."""
+        text = "has run for %.1f s of its %g s: the stacks of executor %d follow"
+        self._write(logging.WARNING, event, text, seconds, limit, executor)
+
+    def _not_consumed(
+        self, event: Delivery, seconds: float | None, outcome: str, error: str, traceback: str = ""
+    ) -> None:
+        self.metrics.not_consumed(event, outcome)
+        if self._history is not None:
+            self._history.record([event], seconds, outcome, error, traceback)
+
+    def _write(
+        self, level: int, event: Delivery, text: str, *values: object, traceback: str = "", **fields: object
+    ) -> None:
+        """Logs a line about the event. ``traceback`` is text, because the exception was raised in another process."""
+        if not _log.isEnabledFor(level):
+            return
+        extra = {"queue": event.queue, "event": event.message.id, **fields}
+        if its_name := h.name_of(event.message.headers):
+            extra["event_name"] = its_name
+        values = name(event), *values
+        record = _log.makeRecord(_log.name, level, __file__, 0, f"%s {text}", values, None, extra=extra)
+        record.exc_text = traceback or None
+        _log.handle(record)
+
+    def _new(self, event: Delivery, traceback: str) -> str:
+        """Returns the traceback, or "" if the same one was logged for this queue within the last hour."""
+        now, kind = time.monotonic(), (event.queue, hash(places(traceback)))
+        if not traceback or now - self._tracebacks.get(kind, float("-inf")) < TRACEBACK_INTERVAL:
+            return ""
+        self._tracebacks[kind] = now
+        self._tracebacks.move_to_end(kind)
+        if len(self._tracebacks) > MAX_TRACEBACKS:
+            self._tracebacks.popitem(last=False)
+        return traceback.rstrip()
+
+    # Executors
+
+    def executor_started(self, queues: Sequence[str]) -> None:
+        for queue in queues:
+            self.metrics.counts[queue].started += 1
+        _log.debug("an executor of %s is ready", ", ".join(queues))
+
+    def executor_died(self, queues: Sequence[str], how: str, alone: bool) -> None:
+        """Records that an executor exited unexpectedly. ``alone`` is true for the quarantine executor."""
+        for queue in queues:
+            self.metrics.counts[queue].died += 1
+        text = (
+            "the separate executor for suspect events of %s %s"
+            if alone
+            else "an executor of %s %s; another is started"
+        )
+        _log.warning(text, ", ".join(queues), how)
+
+
+def duration(seconds: float) -> str:
+    """Formats a duration: ``0.41 ms``, ``12.3 ms``, ``2.0 s``."""
+    return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:,.1f} s"
+
+
+def name(event: Delivery) -> str:
+    """Returns the event's queue, its id and any name, as log lines show them."""
+    its_name = h.name_of(event.message.headers)
+    return f"{event.queue} {event.message.id}" + (f" ({safe(its_name)})" if its_name else "")

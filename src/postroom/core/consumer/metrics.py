@@ -1,0 +1,135 @@
+"""Collects this consumer's metrics, and appends a record to ``metrics.stream`` for each minute with activity.
+
+``operate/health/metrics.py`` reads them. A failed append is retried, and never delays an event.
+"""
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Message, new_id
+from postroom.brokers.base import Broker
+from postroom.brokers.session import Delivery
+from postroom.core.history.store import admit_unrecorded
+from postroom.errors import BrokerError, PublishError
+
+from .metrics_records import BOUNDS, METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
+
+log = logging.getLogger("postroom")
+
+APPEND_INTERVAL: Final = 5.0
+APPEND_TIMEOUT: Final = 2.0
+BYTES_A_SECOND: Final = 200.0  # that a consumer may append. After a large record it waits longer
+WARN_AFTER: Final = 600.0  # seconds without a successful append before a warning is logged
+
+
+class Metrics:
+    """The metrics that have not yet been written to the broker's stream. To keep updates cheap, they are made once
+    for each group of outcomes that an executor reports, not for each event."""
+
+    def __init__(self) -> None:
+        self.counts: defaultdict[str, Counts] = defaultdict(Counts)
+        self._named: defaultdict[str, dict[str, Outcomes]] = defaultdict(dict)
+        self.release = ""
+        self.minute = 0  # when ``counts`` was last taken, in minutes since the epoch
+        self.unrecorded = False  # the history is turned off
+
+    def consumed(self, events: Sequence[Delivery], seconds: float | None) -> None:
+        """Counts successful events of one queue, which took ``seconds`` each."""
+        first, number, now = events[0], len(events), time.time()
+        counts = self.counts[first.queue]
+        counts.consumed += number
+        if seconds is not None:
+            counts.seconds += number * seconds
+            counts.durations[bisect_left(BOUNDS, seconds)] += number
+            headers = first.message.headers
+            # Only a first start counts: if the event was rescheduled, then only by its queue's limits.
+            if not headers or h.number(headers, h.GENERATION) == h.number(headers, h.PUT_OFF):
+                waited = max(0.0, now - number * seconds - first.message.published)
+                counts.waited += number * waited
+                counts.waits[bisect_left(BOUNDS, waited)] += number
+        for event in events:
+            if h.NAME in event.message.headers and (name := h.name_of(event.message.headers)):
+                named = outcomes_of(self._named[first.queue], name)
+                named.consumed += 1
+                named.seconds += seconds or 0.0
+
+    def not_consumed(self, event: Delivery, outcome: str) -> None:
+        """Counts an unsuccessful attempt. ``outcome`` is the name of a field of ``Outcomes``."""
+        counts = self.counts[event.queue]
+        setattr(counts, outcome, getattr(counts, outcome) + 1)
+        if name := h.name_of(event.message.headers):
+            named = outcomes_of(self._named[event.queue], name)
+            setattr(named, outcome, getattr(named, outcome) + 1)
+
+    def take_counts(self) -> MetricsRecord | None:
+        """Returns the counts as a record and resets them, at most once in each minute. Otherwise returns None."""
+        now = time.time()
+        if not self.counts or now // 60 <= self.minute:
+            return None
+        self.minute = int(now // 60)
+        taken = self.counts, dict(self._named)
+        self.counts, self._named = defaultdict(Counts), defaultdict(dict)
+        at = now - APPEND_INTERVAL  # within the past interval
+        return MetricsRecord(socket.gethostname(), os.getpid(), at, *taken, release=self.release)
+
+
+class MetricsWriter:
+    """Appends the metrics to the stream. While the broker is unavailable, one record is kept for a retry, and
+    counting continues into the next."""
+
+    def __init__(self, broker: Broker, metrics: Metrics) -> None:
+        self._broker = broker
+        self._metrics = metrics
+        self._waiting: list[Message] = []
+        self._failing = False
+        self._free_at = 0.0
+        self._succeeded = time.monotonic()
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(APPEND_INTERVAL)
+            if not self._waiting and time.monotonic() >= self._free_at:
+                self._take()
+            await self._append()
+
+    async def finish(self) -> None:
+        """Appends the remaining metrics at shutdown, unless the broker is unavailable."""
+        self._metrics.minute = 0
+        if not self._failing:
+            self._take()
+            await self._append()
+
+    def _take(self) -> None:
+        if (record := self._metrics.take_counts()) is not None:
+            message = Message(new_id(), msgspec.json.encode(record), {}, time.time())
+            self._waiting.append(message)
+            self._free_at = time.monotonic() + len(message.body) / BYTES_A_SECOND
+
+    async def _append(self) -> None:
+        """Appends the waiting records, and keeps them for the next call if that fails."""
+        if not self._waiting:
+            return
+        try:
+            await asyncio.to_thread(self._publish, self._waiting)
+        except (BrokerError, PublishError) as error:
+            self._failing = True
+            if time.monotonic() - self._succeeded > WARN_AFTER:
+                log.warning("the metrics of this consumer cannot be stored: %s", error)
+                self._succeeded = time.monotonic()
+            return
+        self._failing, self._waiting, self._succeeded = False, [], time.monotonic()
+
+    def _publish(self, records: list[Message]) -> None:
+        self._broker.publish(METRICS, records, 0, APPEND_TIMEOUT)
+        if self._metrics.unrecorded:
+            admit_unrecorded(self._broker, APPEND_TIMEOUT)

@@ -1,0 +1,188 @@
+"""Assigns queues to executor pools, and replaces the pools when the code is reloaded."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+
+from postroom.base.policy.main_thread import wants_main_thread
+from postroom.core.executor.protocol import Declared, QueueDeclaration
+from postroom.core.queues.assign import DEFAULT_TIMEOUT
+from postroom.errors import DeclarationError, PostroomError
+
+from .blocked_loop import BLOCKS_LOOP
+from .deliveries import Deliveries
+from .executor_pool import ExecutorPool
+from .executor_process import ExecutorProcess
+from .executors import Executors, Template, Updated
+from .pool_size import PoolSize, cores
+
+log = logging.getLogger("postroom")
+
+
+class Placement:
+    """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, the small plain queues
+    share one pool, the small async ones another, and prefork queues a third. Each other queue gets its own, as does
+    one whose worker needs the main thread or may have blocked a shared event loop.
+
+    ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
+    the queues whenever new pools take over."""
+
+    def __init__(
+        self,
+        executors: Executors,
+        deliveries: Deliveries,
+        size: PoolSize | None,
+        choose: Callable[[Declared], list[QueueDeclaration]],
+        served: Callable[[list[QueueDeclaration]], None],
+    ) -> None:
+        self._serving: list[ExecutorPool] = []
+        self._executors = executors
+        self._deliveries = deliveries
+        self._size = size
+        self._choose = choose
+        self._served = served
+        self._reloading: asyncio.Task[None] | None = None
+        self._need_main_thread: set[str] = set()
+
+    def start(self, first: ExecutorProcess, declared: Declared, queues: list[QueueDeclaration]) -> None:
+        """Serves these queues. ``first`` is an executor that has already imported the application."""
+        template = Template()
+        self._take_over(self._form(queues, first, declared, template), template)
+
+    def stop(self) -> None:
+        """Stops taking events and starting executors, and cancels a reload in progress."""
+        if self._reloading is not None:
+            self._reloading.cancel()
+        for pool in self._serving:
+            pool.stop()
+        self._executors.template.discard()
+
+    def _form(
+        self, queues: list[QueueDeclaration], first: ExecutorProcess, declared: Declared, template: Template
+    ) -> list[ExecutorPool]:
+        """Creates and starts the pools for these queues. The first pool adopts the executor ``first``."""
+        pools: list[ExecutorPool] = []
+
+        def add(group: list[QueueDeclaration], size: PoolSize) -> ExecutorPool:
+            apart = ExecutorPool(group, size, split, self._executors, template, self._deliveries)
+            pools.append(apart)
+            if pools is self._serving:
+                apart.serve()
+            return apart
+
+        def split(unable: list[QueueDeclaration], reasons: dict[str, str]) -> None:
+            """Moves queues whose workers cannot start to a separate pool, so that the others keep running. Each queue
+            whose worker needs the main thread, or may have blocked the event loop, gets its own pool."""
+            blocking = [queue for queue in unable if reasons[queue.name] == BLOCKS_LOOP]
+            for queue in blocking:
+                add([queue], PoolSize(1)).start()
+            misplaced = [queue for queue in unable if wants_main_thread(reasons[queue.name])]
+            for queue in misplaced:
+                log.info("%s gets an executor of its own, because its worker needs the main thread", queue.name)
+                self._need_main_thread.add(queue.name)
+                add([queue], PoolSize(queue.processes or 1)).start()
+            if others := [queue for queue in unable if queue not in misplaced + blocking]:
+                apart = add(others, PoolSize(1) if self._size is None else self._size.fitted(others))
+                apart.cannot_start({queue.name: reasons[queue.name] for queue in others})
+                apart.start()
+
+        groups = self._groups(queues)
+        for group, size in groups:
+            add(group, size)
+        # A single executor is not worth the memory of a template, until it has to be replaced.
+        recycles = any(queue.recycle_events or queue.recycle_memory for queue in queues)
+        if recycles or declared.announces or sum(size.processes for _, size in groups) > 1:
+            self._executors.make_template(first, declared, template)
+        pools[0].start(first)
+        for pool in pools[1:]:
+            pool.start()
+        return pools
+
+    def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
+        """Returns the queues and the size of each pool."""
+        size, shared, groups = self._size, [], []
+        if size is None and (prefork := [queue for queue in queues if queue.prefork is not None]):
+            processes = max(queue.prefork.processes or cores() for queue in queues if queue.prefork is not None)
+            groups.append((prefork, PoolSize(processes, 1)))
+            queues = [queue for queue in queues if queue.prefork is None]
+        for queue in queues:
+            fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
+            if fits and queue.name not in self._need_main_thread:
+                shared.append(queue)
+            else:
+                groups.append(([queue], PoolSize(queue.processes or 1)))
+        if size is not None:
+            return [(shared, size.fitted(shared)), *groups] if shared else groups
+        # They are kept apart so that a plain worker that computes, hangs or crashes does not hold up the event loop.
+        kinds = ([queue for queue in shared if queue.kind.is_async == is_async] for is_async in (False, True))
+        return [*((group, PoolSize(1)) for group in kinds if group), *groups]
+
+    def _take_over(self, fresh: list[ExecutorPool], template: Template) -> None:
+        """Switches to the ``fresh`` pools. The old executors finish their running events and exit."""
+        old, self._serving = self._serving, fresh
+        for pool in old:
+            for executor in pool.stop():
+                executor.end()
+        self._executors.template.discard()
+        self._executors.template = template
+        declarations = [declaration for pool in fresh for declaration in pool.declarations]
+        self._deliveries.serve(declarations)
+        for pool in fresh:
+            pool.serve()
+        self._served(declarations)
+
+    # Reloading: new executors import the code, while the connection and the events in flight stay
+
+    def reload(self) -> None:
+        """Reloads the code, restarting any reload in progress. If the new code cannot start, logs the error and keeps
+        the old code running."""
+        if self._reloading is not None:
+            self._reloading.cancel()
+        self._reloading = asyncio.get_running_loop().create_task(self._reload())
+
+    async def _reload(self) -> None:
+        began = time.monotonic()
+        fresh: list[ExecutorPool] = []
+        template = Template()
+        try:
+            first, declared = await self._executors.first()
+            try:
+                fresh = self._form(self._choose(declared), first, declared, template)
+            except PostroomError:
+                first.kill()
+                raise
+            await self._started(fresh)
+        except (PostroomError, ChildProcessError, asyncio.CancelledError) as error:
+            for pool in fresh:
+                for executor in pool.stop():
+                    executor.kill()
+            template.discard()
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            if not isinstance(error, Updated):
+                log.error("the new code cannot start, and the old code goes on until the next reload:\n%s", error)
+            return
+        self._take_over(fresh, template)
+        names = ", ".join(sorted(name for pool in fresh for name in pool.names))
+        log.info("loaded the new code in %.1f s: consuming %s", time.monotonic() - began, names)
+
+    async def _started(self, fresh: list[ExecutorPool]) -> None:
+        """Waits until the new pools have started, and raises DeclarationError if a queue cannot start. Queues that
+        already failed with the old code may fail again, unless all queues did."""
+        queues = self._deliveries.queues.values()
+        could_not = {queue.name for queue in queues if not queue.executors}
+        if len(could_not) == len(queues):
+            could_not = set()
+        for pool in fresh:  # grows when a queue gets a pool of its own
+            reasons = await pool.first_start
+            if reasons.keys() - could_not:
+                raise DeclarationError("\n".join(f"{name}: {reason}" for name, reason in reasons.items()))
+
+
+def _is_small(queue: QueueDeclaration) -> bool:
+    """Returns whether the queue may share an executor: it runs one event at a time, and these are short, so
+    little is lost if an event of another queue kills the executor."""
+    short = queue.timeout is not None and queue.timeout <= DEFAULT_TIMEOUT
+    single = (queue.processes or 1) == (queue.concurrency or 1) == 1
+    return short and single and not queue.dedicated

@@ -1,0 +1,188 @@
+"""Runs events that may have killed an executor or a consumer in isolation, so that only the culprit is blamed.
+
+An event becomes such a *suspect* in two ways:
+
+- Several events were running when an executor died. Each of them, or each half of a batch, runs again alone: see
+  ``QueueState.alone``.
+- The event was redelivered twice because its consumer died, or it has killed an executor before. Then a header
+  *marks* it.
+
+Just before a marked event starts, the broker records the start. If the event is then redelivered, that counts as a
+crash. A redelivery alone proves nothing: lost connections and cancelled subscriptions also return unstarted events.
+
+Older versions count every redelivery of a marked event as a crash. So a consumer holds only one marked event, and
+starts it only after it has rescheduled the others with a short delay.
+"""
+
+import asyncio
+import random
+from functools import partial
+from itertools import chain
+from typing import Final, Protocol
+
+from postroom.base.policy.blame import BY_CONSUMER, blame
+from postroom.core.history.attempt import CUT_OFF
+
+from .deliveries import Deliveries
+from .executor_process import ExecutorProcess
+from .executors import Executors
+from .in_flight import InFlightEvent, InFlightState
+from .queue_state import QueueState
+from .timers import Timers
+
+IDLE_TIMEOUT: Final = 30.0  # seconds that the quarantine executor waits for another suspect
+MAX_POSTPONE: Final = 2.0  # seconds by which a marked event is delayed if the quarantine is busy
+LIMITS_INTERVAL: Final = 0.1  # seconds between checks whether a queue's limits let a suspect run
+
+
+class Pool(Protocol):
+    """The part of ``ExecutorPool`` that its quarantine uses."""
+
+    stopping: bool
+
+    @property
+    def served(self) -> list[QueueState]: ...
+    def start_one(self, alone: bool) -> ExecutorProcess: ...
+    def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent]) -> None: ...
+
+
+class Quarantine:
+    """Runs a pool's suspects one at a time, in a separate ``executor`` that exists only while there are suspects."""
+
+    def __init__(self, pool: Pool, executors: Executors, deliveries: Deliveries) -> None:
+        self.executor: ExecutorProcess | None = None
+        self._pool = pool
+        self._executors = executors
+        self._deliveries = deliveries
+        self._settlement = deliveries.settlement
+        self._timers = Timers()
+        self._unnoted: InFlightEvent | None = None  # a marked event whose start the broker has yet to record
+        self._noting = False
+
+    # Which events are suspects
+
+    def died(self, executor: ExecutorProcess, how: str) -> list[QueueState]:
+        """Handles the events of a dead executor: counts a crash for the culprit, quarantines possible culprits, and
+        requeues the rest locally. Returns the queues to feed. ``how`` completes the sentence "its executor …"."""
+        if executor.alone:
+            self.executor = None
+        running = executor.running()
+        seconds = {busy.event: busy.seconds for busy in executor.busy()}
+        is_cut_off = executor.was_cut_off
+        # The worker of a prefork queue decides itself whether an event that has started runs again.
+        lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].prefork is not None]
+        for event in lost:
+            innocent = event not in executor.overdue and (executor.killed or executor.overdue)
+            self._settlement.interrupted(
+                event, BY_CONSUMER if innocent else how, seconds.get(event), CUT_OFF if is_cut_off else ""
+            )
+        started = [slot for slot in running if slot[0] not in lost]
+        if started:
+            self.open()  # the events that were running will run again, alone
+        on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
+        # The events of prefork queues count as running, because any of them may be the culprit.
+        guilty, groups = blame([] if is_cut_off else running, list(executor.overdue), on_loop)
+        guilty = [event for event in guilty if event not in lost]
+        groups = [group for group in groups if group[0] not in lost]
+        for event in guilty:
+            self._settlement.crashed(event, how, seconds.get(event))
+        for slot in started:
+            why = CUT_OFF if is_cut_off else f"its executor {how}"
+            self._settlement.cut_short([event for event in slot if event not in guilty], why, seconds.get(slot[0]))
+        fed = [queue for group in reversed(groups) for queue in self._settlement.wait_again(group, alone=True)]
+        treated = {*guilty, *chain.from_iterable(groups)}
+        others = [
+            event
+            for event in executor.events.values()
+            if event not in treated and event.state is not InFlightState.SETTLED
+        ]
+        return fed + self._settlement.wait_again(others, executor.alone)
+
+    def arrived(self, event: InFlightEvent) -> None:
+        """Accepts a suspect that is due to run if the quarantine is free, and postpones it otherwise."""
+        queue = self._deliveries.queues[event.delivery.queue]
+        if self._is_free():
+            queue.awaits_suspect = True
+            # By the next iteration of the loop, the suspects that arrived with it are being rescheduled.
+            then = partial(self._settlement.after_these, partial(self._keep, event, queue))
+            asyncio.get_running_loop().call_soon(then)
+            return
+        self.open()
+        queue.suspects_arrived()
+        self._deliveries.adapt(queue)
+        delay = random.uniform(0.1, MAX_POSTPONE)
+        self._settlement.expect_back(delay)
+        order = queue.order_of(event)
+        if order is None:
+            self._settlement.mark_suspect(event, delay)
+        else:
+            order.delay(event, delay)
+
+    def _is_free(self) -> bool:
+        """Returns whether the executor is ready, and this consumer holds no other suspect of any queue."""
+        if self.executor is None or not self.executor.able:
+            return False
+        if any(queue.alone or queue.awaits_suspect for queue in self._deliveries.queues.values()):
+            return False
+        return not any(executor.alone and executor.events for executor in self._executors.all)
+
+    def _keep(self, event: InFlightEvent, queue: QueueState) -> None:
+        queue.awaits_suspect = False
+        # Meanwhile the delivery may have become invalid, or the event may have been cancelled.
+        if event.held and event.state is InFlightState.WAITING and self._settlement.wait_again([event], alone=True):
+            self._unnoted = event
+            queue.feed()
+
+    # Running them
+
+    def feed(self) -> None:
+        """Starts the next group of suspects if the executor is idle."""
+        queues = [queue for queue in self._pool.served if queue.alone]
+        queue = next(filter(self._has_room, queues), None)
+        if queue is not None:
+            self.open()
+        elif queues:
+            self._timers.at("limits", LIMITS_INTERVAL, self.feed)
+        executor = self.executor
+        if executor is None or not executor.able or executor.events or self._noting:
+            return
+        if queue is not None and queue.alone[0][0] is self._unnoted:
+            self._noting = True
+            self._settlement.tasks.start(self._note(self._unnoted))
+        elif queue is not None:
+            events = queue.alone.popleft()
+            queue.forget_suspect(events[0])
+            if queue.throttling is not None:
+                queue.throttling.started(events[0])
+            self._pool.run(executor, queue, events)
+        else:
+            self._timers.at("dismiss", IDLE_TIMEOUT, self._dismiss)
+
+    async def _note(self, event: InFlightEvent) -> None:
+        await self._settlement.note_alone(event)
+        self._noting = False
+        if self._unnoted is event:
+            self._unnoted = None
+        self.feed()
+
+    def _has_room(self, queue: QueueState) -> bool:
+        """Returns whether the queue's limits let its next suspect run."""
+        if queue.throttling is None:
+            return True
+        (event,) = queue.alone[0]  # a queue with limits has no batches
+        return queue.throttling.has_room(event, self._executors.events(queue.name))
+
+    def open(self) -> None:
+        """Starts the quarantine executor, unless it exists or is waiting for a restart."""
+        if self.executor is None and "open" not in self._timers and not self._pool.stopping:
+            self.executor = self._pool.start_one(alone=True)
+
+    def reopen(self, delay: float) -> None:
+        """Restarts the quarantine executor after ``delay`` seconds, if suspects are waiting."""
+        if any(queue.alone for queue in self._pool.served):
+            self._timers.at("open", delay, self.feed)
+
+    def _dismiss(self) -> None:
+        awaited = any(queue.awaits_suspect for queue in self._pool.served)
+        if self.executor is not None and not self.executor.events and not awaited:
+            self.executor.end()

@@ -1,0 +1,178 @@
+"""Enforces a queue's concurrency limit and rate limit.
+
+The broker delivers all events of a key to one consumer, so the counts are local. Running events are read from the
+executors instead of being counted here, so a crash cannot leave a wrong count behind.
+"""
+
+import heapq
+import random
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from postroom.base.policy.report import Limited
+from postroom.base.wire import headers as h
+from postroom.core.queues.queue import Throttle
+
+from .in_flight import InFlightEvent
+
+START_TOLERANCE: Final = 0.02  # seconds by which a start may be late without delaying all that follow
+UNSTARTED_INTERVAL: Final = 0.005  # seconds between checks whether an executor has started an event
+MAX_SUSPECT_WAIT: Final = 1.0  # seconds that a suspect waits for the rate
+MAX_HOLD: Final = 30.0  # seconds; events that cannot start by then are postponed
+MAX_HOLD_WITHOUT_KEYS: Final = 900.0  # seconds; RabbitMQ takes events back after 30 minutes
+MAX_PREFETCH: Final = 256
+CROWDED: Final = 200  # waiting events from which one key must leave room for others
+SHARE: Final = 64  # events of one key that stay when the queue is crowded
+MAX_DELAY: Final = 3600.0  # seconds by which the rate limit postpones an event
+MAX_DELAY_CROWDED: Final = 300.0  # seconds by which an event is postponed to make room for other keys
+EARLY: Final = 0.7  # postpone by this part of the expected wait, because a late event leaves a slot idle
+DOUBLE_AFTER: Final = 8  # postponements of an event before its delays double
+MAX_DOUBLINGS: Final = 8
+MAX_KEYS: Final = 10_000
+
+
+class RateLimits:
+    def __init__(self, throttle: Throttle) -> None:
+        self.throttle = throttle
+        self._next: dict[str, float] = {}  # by key: when the next event may start, by time.monotonic
+        self._checked = 0.0  # when ``start_next`` last read the clock
+        self._put_off: list[tuple[float, str]] = []  # a heap of postponed events: (due time, key)
+        self._put_off_of: Counter[str] = Counter()  # their number by key
+
+    def change(self, throttle: Throttle) -> None:
+        """Applies new limits after a reload."""
+        if throttle != self.throttle:  # the estimates for postponed events no longer hold
+            self._put_off.clear()
+            self._put_off_of.clear()
+        self.throttle = throttle
+        latest = time.monotonic() + throttle.interval
+        self._next = {key: min(moment, latest) for key, moment in self._next.items()}
+
+    def prefetch(self, slots: int) -> int:
+        """Returns the prefetch. With one rate for the whole queue it is small, so that events wait in the broker, in
+        order. With limits by key it is large, because we need events of many keys and postpone those that cannot
+        start."""
+        interval = self.throttle.interval
+        if self.throttle.by_key or not interval:
+            return MAX_PREFETCH
+        return min(MAX_PREFETCH, slots + int(MAX_HOLD / interval))
+
+    def start_next(
+        self, waiting: Iterable[InFlightEvent], running: Iterable[InFlightEvent], unstarted: Iterable[InFlightEvent]
+    ) -> InFlightEvent | None:
+        """Returns the oldest waiting event that may start now, if any, and counts it as started. ``running`` are the
+        events in executors, and ``unstarted`` those of them that have not begun. An unstarted event blocks its key,
+        because a busy machine could otherwise start several at the same moment."""
+        at_once, interval = self.throttle.at_once, self.throttle.interval
+        now = self._checked = time.monotonic()
+        if interval:
+            for key in map(_key, unstarted):
+                self._next[key] = max(self._next.get(key, 0.0), now + min(UNSTARTED_INTERVAL, interval))
+        busy = Counter(_key(event) for event in running)
+        for event in waiting:
+            key = _key(event)
+            if (at_once and busy[key] >= at_once) or self._next.get(key, 0.0) > now:
+                continue
+            self.started(event)
+            return event
+        return None
+
+    def started(self, event: InFlightEvent) -> None:
+        """Counts the event's start against the rate limit."""
+        now, key = time.monotonic(), _key(event)
+        if self.throttle.interval:
+            if len(self._next) > MAX_KEYS:
+                self._next = {key: moment for key, moment in self._next.items() if moment > now}
+            self._next[key] = max(self._next.get(key, 0.0), now - START_TOLERANCE) + self.throttle.interval
+
+    def has_room(self, suspect: InFlightEvent, running: Iterable[InFlightEvent]) -> bool:
+        """Returns whether the limits let the suspect start. A slow rate is ignored, because it would count as a crash
+        if the consumer stopped while holding the suspect."""
+        at_once, key = self.throttle.at_once, _key(suspect)
+        if 0.0 < self._next.get(key, 0.0) - time.monotonic() < MAX_SUSPECT_WAIT:
+            return False
+        return not at_once or sum(_key(other) == key for other in running) < at_once
+
+    def due_in(self, waiting: Iterable[InFlightEvent]) -> float | None:
+        """Returns the seconds until the rate lets one of the events start, or None if it blocked none when
+        ``start_next`` last looked. An event that has become due since then counts, or nothing would start it."""
+        now = time.monotonic()
+        moments = [self._next.get(key, 0.0) for key in {_key(event) for event in waiting}]
+        return min((max(0.0, moment - now) for moment in moments if moment > self._checked), default=None)
+
+    def to_postpone(
+        self, waiting: Sequence[InFlightEvent], mean: float | None, slots: int
+    ) -> list[tuple[InFlightEvent, float]]:
+        """Returns the events to postpone in the broker, each with its delay: those that the rate would block for too
+        long and, if many are waiting, those that would crowd out other keys. ``mean`` is an event's average run time,
+        if known. ``slots`` is the number of events that can run at once."""
+        interval, now = self.throttle.interval, time.monotonic()
+        crowded = self.throttle.by_key and len(waiting) >= CROWDED
+        held = MAX_HOLD if self.throttle.by_key else MAX_HOLD_WITHOUT_KEYS
+        if not crowded and interval * len(waiting) < held:
+            return []
+        self._forget_returned(now)
+        of_key = Counter(map(_key, waiting))
+        before: Counter[str] = Counter()
+        chosen = []
+        for event in waiting:
+            key = _key(event)
+            wait = max(0.0, self._next.get(key, 0.0) - now) + before[key] * interval
+            if wait > held:
+                chosen.append((event, min(MAX_DELAY, wait)))
+            elif crowded and before[key] >= SHARE:
+                work = self._time_for(
+                    self._put_off_of[key] + of_key[key], len(self._put_off) + len(waiting), mean, slots
+                )
+                chosen.append((event, _until_needed(event, work)))
+            before[key] += 1
+        for event, wait in chosen:
+            heapq.heappush(self._put_off, (now + wait, _key(event)))
+            self._put_off_of[_key(event)] += 1
+        return chosen
+
+    def _time_for(self, of_key: int, of_all: int, mean: float | None, slots: int) -> float:
+        """Estimates the seconds needed for ``of_key`` events of one key, among ``of_all`` events in total."""
+        if mean is None:
+            return 1.0
+        at_once = min(slots, self.throttle.at_once or slots)
+        return max(of_key * max(self.throttle.interval, mean / at_once), of_all * mean / slots)
+
+    @property
+    def put_off(self) -> int:
+        """The number of postponed events. Those that an earlier consumer postponed are unknown until they return."""
+        self._forget_returned(time.monotonic())
+        return len(self._put_off)
+
+    def limited(self, waiting: Iterable[InFlightEvent]) -> Limited:
+        """Returns the state of the limits for the consumer's status report."""
+        put_off, most = self.put_off, None
+        if self.throttle.by_key:
+            most = max(self.by_key(waiting).values(), default=0)
+        return Limited(self.throttle.at_once, self.throttle.interval, put_off, most)
+
+    def by_key(self, waiting: Iterable[InFlightEvent]) -> Counter[str]:
+        """Counts the waiting and the postponed events of each key."""
+        return self._put_off_of + Counter(map(_key, waiting))
+
+    def _forget_returned(self, now: float) -> None:
+        while self._put_off and self._put_off[0][0] <= now:
+            _, key = heapq.heappop(self._put_off)
+            self._put_off_of[key] -= 1
+            if not self._put_off_of[key]:
+                del self._put_off_of[key]
+
+
+def _until_needed(event: InFlightEvent, work: float) -> float:
+    """Returns a delay for an event whose key has ``work`` seconds of backlog. The delays are spread evenly, so that
+    events return about as fast as they can run."""
+    # An event that keeps returning too early shows that other work occupies the slots.
+    doubled = min(MAX_DOUBLINGS, max(0, h.number(event.delivery.message.headers, h.PUT_OFF) - DOUBLE_AFTER))
+    return min(MAX_DELAY_CROWDED, random.uniform(0.0, EARLY * work) * float(2**doubled))
+
+
+def _key(event: InFlightEvent) -> str:
+    """Returns the event's limit key. Events from foreign programs have none, and are counted together."""
+    return h.key(event.delivery.message.headers, h.LIMIT_KEY) or ""

@@ -1,0 +1,296 @@
+"""Publishes each periodic event once, however many consumers there are.
+
+Each scheduled queue has a stream in which the consumers agree on the publisher: see ``shared_log``. A consumer first
+appends a *claim*, and the first claim for a due time wins. The winner publishes the events and appends "done". If it
+dies before that, another consumer takes over the claim and publishes the events with the same ids.
+
+The previous winner claims first. The other consumers check a second later.
+
+A consumer whose queue is blocked (see ``missed_ticks``) claims once more, so that one tick waits, and then leaves the
+claims to consumers that have room.
+"""
+
+import asyncio
+import enum
+import logging
+import random
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.wire.message import Message
+from postroom.brokers.base import Broker
+from postroom.core.executor.protocol import QueueDeclaration
+from postroom.core.queues.schedule_doubts import doubt
+from postroom.core.queues.schedule_times import Schedule, Tick
+from postroom.errors import BrokerError, PublishError
+
+from .shared_log import SharedLog
+
+log = logging.getLogger("postroom")
+
+SUFFIX: Final = ".schedule.stream"
+STANDBY: Final = 1.0  # seconds of head start for the consumer that published last
+PUBLISH_TIMEOUT: Final = 5.0  # seconds from a claim until its events must be published
+TAKEOVER_AFTER: Final = 15.0  # seconds after which an unfinished claim is taken over
+SHUTDOWN_TIMEOUT: Final = 2.0  # seconds that a claim in progress gets at shutdown
+MAX_SLEEP: Final = 30.0  # seconds; then the clock is read again, because it may have been set
+BLOCKED_INTERVAL: Final = 0.25  # seconds between checks whether a blocked queue has room again
+
+IsBlocked = Callable[[str], bool]
+"""Returns whether a new tick of this queue would have to wait in this consumer."""
+
+
+class Kind(enum.StrEnum):
+    BEGIN = "begin"  # a new schedule begins after the time ``due``
+    CLAIM = "claim"  # the author wants to publish the events of ``times``, which covers everything up to ``due``
+    TAKEOVER = "takeover"  # the same for the claim ``of``, whose author seems to have died
+    DONE = "done"  # the events of the claim ``of`` are published
+
+
+class Record(Struct, omit_defaults=True):
+    """An entry of the stream. Entries of another ``schedule`` are from older or newer code."""
+
+    kind: Kind
+    schedule: str
+    due: datetime
+    times: list[datetime] = []
+    of: str = ""
+
+
+class Claim(Struct):
+    """A valid claim whose events are not published yet. ``seen``: when it was read here, by ``time.monotonic``."""
+
+    due: datetime
+    times: list[datetime]
+    seen: float
+
+
+class Agreement:
+    """The state of the claims, computed by replaying the stream's records. If ``whole`` is false, the replay starts
+    mid-stream: claims may have lost against earlier ones, so they are not trusted until a DONE record is seen."""
+
+    def __init__(self, schedule: str, whole: bool) -> None:
+        self.covered: datetime | None = None  # the latest due time that was claimed
+        self.open: dict[str, Claim] = {}  # unfinished claims, by record id
+        self.latest = ""  # the id of the latest valid claim
+        self.replaced = False  # the newest record belongs to another schedule
+        self._schedule = schedule
+        self._whole = whole
+
+    def add(self, id: str, record: Record) -> None:
+        """Applies the next record of the stream."""
+        replaced, self.replaced = self.replaced, record.schedule != self._schedule
+        if self.replaced:
+            return
+        covered = self.covered
+        match record.kind:
+            case Kind.BEGIN if covered is None or replaced:
+                self.open.clear()
+                self.covered = max(covered or record.due, record.due)
+            case Kind.CLAIM if covered is None or record.due > covered:
+                times = [each for each in record.times if covered is None or each > covered]
+                self._open(id, Claim(record.due, times, time.monotonic()))
+                self.covered = record.due
+            case Kind.TAKEOVER if record.of in self.open:
+                abandoned = self.open.pop(record.of)
+                self._open(id, Claim(abandoned.due, abandoned.times, time.monotonic()))
+            case Kind.DONE:
+                self._whole = True
+                self.open.pop(record.of, None)
+                self.covered = max(covered or record.due, record.due)
+
+    def _open(self, id: str, claim: Claim) -> None:
+        self.latest = id
+        if self._whole:
+            self.open[id] = claim
+
+
+class ScheduledQueue:
+    """Publishes the periodic events of one queue."""
+
+    def __init__(
+        self, broker: Broker, queue: str, schedule: Schedule, is_blocked: IsBlocked = lambda _: False
+    ) -> None:
+        self._is_blocked = is_blocked
+        self._tick_waits = False  # a tick was published since the queue was last found to have room
+        self._broker = broker
+        self._queue = queue
+        self._schedule = schedule
+        self._name = str(schedule)
+        self._log = SharedLog(broker, stream_of(queue), Record)
+        self._agreement = Agreement(self._name, True)
+        self._began = _now()
+        self._own = ""  # our latest claim
+        self._failed = ""  # why the broker could not be used, as last logged
+        self._rivals: set[str] = set()  # the schedules that other consumers have for this queue, as logged
+
+    async def run(self) -> None:
+        """Publishes events as they become due, until the task is cancelled. Starts over after an error."""
+        if found := doubt(self._schedule):
+            log.warning("%s: check its schedule. %s", self._queue, found)
+        while True:
+            try:
+                await self._begin()
+                while True:
+                    await self._turn()
+                    self._failed = ""
+            except (BrokerError, PublishError) as error:
+                if str(error) != self._failed:
+                    self._failed = str(error)
+                    log.warning("%s: its schedule waits for the broker: %s", self._queue, error)
+            except Exception:
+                log.exception("%s: its schedule has failed, and begins again", self._queue)
+            finally:
+                await self._log.close()
+            await asyncio.sleep(random.uniform(1, 5))
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the events that were due at the start are published, or one waits in a blocked queue."""
+        covered = self._agreement.covered
+        if covered is None or self._agreement.open:
+            return False
+        return self._tick_waits or self._schedule.after(covered) > self._began
+
+    async def _begin(self) -> None:
+        """Replays the latest records. If the schedule is new, or replaces another, records that it begins now."""
+        records = await self._log.open(await asyncio.to_thread(self._broker.newest, stream_of(self._queue)))
+        done = any(record.kind is Kind.DONE and record.schedule == self._name for _, record in records)
+        self._agreement = Agreement(self._name, whole=not done)
+        for id, record in records:
+            self._agreement.add(id, record)
+        if self._agreement.covered is None or self._agreement.replaced:
+            await self._append(Record(Kind.BEGIN, self._name, _now()))
+
+    async def _turn(self) -> None:
+        """Sleeps until the schedule is next due. Then tries to publish the events that another consumer claimed but
+        never finished, and those that are due now. Only the consumer whose claim comes first publishes them."""
+        agreement = self._agreement
+        assert agreement.covered is not None
+        standby = 0.0 if agreement.latest == self._own else STANDBY
+        wait = (self._schedule.after(agreement.covered) - _now()).total_seconds() + standby * random.uniform(1, 1.5)
+        if agreement.open:
+            wait = min(wait, TAKEOVER_AFTER / 2)
+        await asyncio.sleep(min(max(0.0, wait), MAX_SLEEP))
+        if standby or agreement.open:
+            self._add(await self._log.read())
+        for id, claim in list(agreement.open.items()):
+            if id in agreement.open and time.monotonic() - claim.seen > TAKEOVER_AFTER:
+                await _finish(self._claim(Record(Kind.TAKEOVER, self._name, claim.due, of=id)))
+        now = _now() - timedelta(seconds=standby)
+        blocked = self._is_blocked(self._queue)
+        self._tick_waits &= blocked
+        if self._schedule.after(agreement.covered) > now:
+            return
+        if self._tick_waits:
+            await asyncio.sleep(BLOCKED_INTERVAL)
+            return
+        times = self._schedule.due(agreement.covered, now)
+        await _finish(self._claim(Record(Kind.CLAIM, self._name, times[-1] if times else now, times)))
+        self._tick_waits = blocked and bool(times)
+
+    async def _claim(self, record: Record) -> None:
+        """Appends the claim, and publishes its events if it wins."""
+        until = time.monotonic() + PUBLISH_TIMEOUT
+        id = await self._append(record)
+        claim = self._agreement.open.get(id)
+        if claim is None:
+            return
+        self._own = id
+        messages = [
+            Message(event_id(self._queue, due), msgspec.json.encode(Tick(due)), {}, time.time())
+            for due in claim.times
+        ]
+        seconds = until - time.monotonic()
+        if seconds <= 0:  # another consumer may take it over
+            return
+        if messages:
+            await asyncio.to_thread(self._broker.publish, self._queue, messages, 0, seconds)
+        await self._append(Record(Kind.DONE, self._name, claim.due, of=id))
+
+    async def _append(self, record: Record) -> str:
+        """Appends the record, applies all records up to it, and returns its id."""
+        id, records = await self._log.append(record)
+        self._add(records)
+        return id
+
+    def _add(self, records: Iterable[tuple[str, Record]]) -> None:
+        """Applies records that were appended while this consumer ran."""
+        for id, record in records:
+            self._agreement.add(id, record)
+            if record.schedule != self._name and record.schedule not in self._rivals:
+                self._rivals.add(record.schedule)
+                log.warning(
+                    "%s: another consumer has the schedule %r, and this one %r, so both are run. Unless a deploy is"
+                    " under way, give all consumers the same schedule: it must not be random",
+                    self._queue,
+                    record.schedule,
+                    self._name,
+                )
+
+
+class Schedules:
+    """The schedules of all queues that this consumer serves."""
+
+    def __init__(self, broker: Broker, is_blocked: IsBlocked) -> None:
+        self._is_blocked = is_blocked
+        self._broker = broker
+        self._running: dict[tuple[str, Schedule], tuple[ScheduledQueue, asyncio.Task[None]]] = {}
+
+    def serve(self, queues: Sequence[QueueDeclaration]) -> None:
+        """Starts the schedules of these queues, and cancels all others."""
+        wanted = [(queue.name, queue.schedule) for queue in queues if queue.schedule is not None]
+        for key in [each for each in self._running if each not in wanted]:
+            self._running.pop(key)[1].cancel()
+        for name, schedule in [each for each in wanted if each not in self._running]:
+            scheduled = ScheduledQueue(self._broker, name, schedule, self._is_blocked)
+            self._running[name, schedule] = scheduled, asyncio.get_running_loop().create_task(scheduled.run())
+
+    def catching_up(self) -> list[str]:
+        """Returns the queues whose schedules have yet to publish events that were due at their start."""
+        return [name for (name, _), (scheduled, _) in self._running.items() if not scheduled.has_caught_up]
+
+    async def stop(self) -> None:
+        running = [task for _, task in self._running.values()]
+        self.serve([])
+        await asyncio.gather(*running, return_exceptions=True)
+
+
+async def _finish(claim: Coroutine[Any, Any, None]) -> None:
+    """Awaits the claim. At shutdown the claim still gets a moment to finish, so that it need not be taken over."""
+    claiming = asyncio.ensure_future(claim)
+    try:
+        await asyncio.shield(claiming)
+    except asyncio.CancelledError:
+        await asyncio.wait([claiming], timeout=SHUTDOWN_TIMEOUT)
+        claiming.cancel()
+        raise
+
+
+def stream_of(queue: str) -> str:
+    """Returns the name of the stream that holds the queue's claims."""
+    return f"{queue}{SUFFIX}"
+
+
+def event_id(queue: str, due: datetime) -> str:
+    """Returns the id of the queue's event for this due time, such as ``report@2027-03-01T07:00:00Z``."""
+    return f"{queue}@{due.isoformat().removesuffix('+00:00')}Z"
+
+
+def due_of(queue: str, id: str) -> datetime | None:
+    """Returns the due time in an id that ``event_id`` has made for this queue, or None for any other id."""
+    try:
+        due = datetime.fromisoformat(id.removeprefix(f"{queue}@"))
+    except ValueError:
+        return None
+    return due if due.tzinfo is not None and event_id(queue, due) == id else None
+
+
+def _now() -> datetime:
+    """Reads ``time.time``, like the rest of the consumer, so that one virtual clock can stand for all."""
+    return datetime.fromtimestamp(time.time(), UTC)

@@ -1,0 +1,485 @@
+"""Settles events: acknowledges, retries or buries them, or returns them to the broker.
+
+An event whose delivery became invalid cannot be settled yet. Its verdict is kept until it is redelivered.
+"""
+
+import asyncio
+import logging
+import math
+import random
+import socket
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Final, Protocol, TypeVar
+
+from postroom.base.policy import verdict as policy
+from postroom.base.policy.blame import REWOUND
+from postroom.base.policy.failures import Fate
+from postroom.base.policy.verdict import Ack, Bury, FailureKind, Limits, Moment, Reschedule, Verdict
+from postroom.base.system.background_tasks import BackgroundTasks
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import Reply, of_error
+from postroom.brokers.session import Delivery, Session
+from postroom.core.executor.protocol import Done, Failed
+from postroom.errors import PostroomError
+
+from .in_flight import Cancelled, InFlight, InFlightEvent, InFlightState
+from .key_order import KeyOrder
+from .log import Log, duration, name
+from .queue_state import QueueState
+
+log = logging.getLogger("postroom")
+
+T = TypeVar("T")
+
+_HOST: Final = socket.gethostname()
+GIVE_BACK_DELAY: Final = 30.0  # seconds until an event that cannot even be buried goes back to its queue
+NOTE_RETRY_DELAY: Final = 0.1  # seconds after which events wait again if their start could not be recorded
+HOOKS_TIMEOUT: Final = 10.0  # seconds that a burial waits for the application's ``on_buried`` hooks
+STORING_TIME: Final = 1.5  # seconds before the consumer exits at which burials stop waiting for any hook
+_NO_EXCEPTIONS: Final = {
+    FailureKind.UNDECODABLE: "a payload that is not of the queue's type",
+    FailureKind.RETRY: "Retry",
+}
+
+
+class Hooks(Protocol):
+    """Runs the ``on_buried`` hooks for an event, given the headers of its dead letter."""
+
+    async def record(self, event: Delivery, headers: Headers) -> str:
+        """Runs the hooks that must succeed before the burial. Returns why they have not, or an empty string."""
+
+    async def notify(self, event: Delivery, headers: Headers) -> None:
+        """Runs the application's hooks."""
+
+
+def current_moment() -> Moment:
+    return Moment(time.time(), _HOST, random.random())
+
+
+class Settlement:
+    """Carries out verdicts through the broker's ``session``. Retries and burials run as background tasks, because the
+    copy must be stored before the original is acknowledged. Tests pass a ``moment`` with their own clock."""
+
+    def __init__(
+        self,
+        session: Session,
+        in_flight: InFlight,
+        queues: Mapping[str, QueueState],
+        log: Log,
+        hooks: Hooks | None = None,
+        moment: Callable[[], Moment] = current_moment,
+    ) -> None:
+        self._session = session
+        self._in_flight = in_flight
+        self._queues = queues
+        self._log = log
+        self.moment = moment
+        self._hooks = hooks
+        self.postponed_until = -math.inf  # the monotonic time at which the last postponed event is due
+        # If a task raises, that is our bug, and its event would stay in flight. The loop's handler ends this process.
+        self.tasks = BackgroundTasks()
+        self._with_hooks: set[asyncio.Task[Any]] = set()  # tasks that run ``on_buried`` hooks or wait for them
+
+    # Events that an executor had
+
+    def settle(self, events: Sequence[InFlightEvent], outcome: Done | Failed) -> None:
+        """Settles events of one queue according to the outcome that their executor reported."""
+        if not (events := self._without_void(events)):
+            return
+        if isinstance(outcome, Failed):
+            for event in events:
+                self._failed(event, outcome)
+        elif outcome.reply is None:
+            self.consumed(events, outcome.seconds / len(events))
+        else:
+            self._note_success(events, outcome.seconds)
+            for event in events:
+                self._carry_out(event, Ack(), Reply({}, outcome.reply))
+
+    def consumed(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
+        """Acknowledges successful events of one queue. ``seconds`` is the run time of each, if known."""
+        if events := self._without_void(events):
+            self._note_success(events, seconds)
+            self._acknowledge(events)
+
+    def _without_void(self, events: Sequence[InFlightEvent]) -> Sequence[InFlightEvent]:
+        """Returns the events whose outcome counts. The others run again."""
+        if not self._in_flight.rewound:
+            return events
+        void = [event for event in events if event.void]
+        for event in void:
+            if event.noted:
+                self.interrupted(event, REWOUND)
+            else:
+                self.cut_short([event], f"its executor {REWOUND}")
+        for queue in self.wait_again([event for event in void if event.state is not InFlightState.SETTLED]):
+            asyncio.get_running_loop().call_soon(queue.feed)
+        return [event for event in events if not event.void]
+
+    def _acknowledge(self, events: Sequence[InFlightEvent]) -> None:
+        """Acknowledges events of one queue, and lets the next events of their keys run."""
+        held = [event.delivery for event in events if event.held]
+        if held:
+            self._session.ack(held)
+            self._in_flight.acknowledged(held)
+        self._in_flight.left(events)
+        for event in events if len(held) < len(events) else ():
+            if not event.held:
+                self._keep(event, Ack())
+        if self._queues[events[0].delivery.queue].order is not None:
+            for event in events:
+                if event.held and (order := self._order_of(event)) is not None:
+                    order.left(event)
+
+    def wait_again(self, events: Iterable[InFlightEvent], alone: bool = False) -> list[QueueState]:
+        """Puts events without an outcome back among the waiting ones, or returns them to the broker if their queue is
+        unsubscribed. With ``alone``, they will run in isolation. Returns the queues to feed."""
+        held: dict[str, list[InFlightEvent]] = {}
+        for event in events:
+            if event.cancelled is not None:
+                self.cancelled(event, event.cancelled)
+            elif event.held:
+                held.setdefault(event.delivery.queue, []).append(event)
+            else:
+                self._in_flight.forget(event)  # the broker will redeliver it
+        fed = []
+        for queue_name, its in held.items():
+            queue = self._queues[queue_name]
+            if alone and len(its) == 1:  # half of a batch is not worth a run for each of its events
+                queue.suspect(its[0])
+            if queue.prefetch is None:
+                self.give_back(its)
+                continue
+            for event in its:
+                event.state = InFlightState.WAITING
+            if alone:  # in isolation, before all others
+                queue.alone.appendleft(its)
+            else:
+                queue.put_back(its)
+            fed.append(queue)
+        return fed
+
+    # Verdicts
+
+    def cancelled(self, event: InFlightEvent, cancelled: Cancelled, when: str = "", traceback: str = "") -> None:
+        """Drops or buries a cancelled event. ``when`` completes the sentence "it was cancelled"."""
+        reason = f"it was cancelled{when}"
+        headers = event.delivery.message.headers
+        verdict = policy.buried(headers, reason, traceback, self.moment()) if cancelled.bury else Ack()
+        if isinstance(verdict, Bury):
+            self._log.verdict(event.delivery, verdict)
+        else:
+            self._log.dropped(event.delivery, reason, None)
+        self._carry_out(event, verdict, of_error("EventCancelled", reason))
+
+    def _failed(self, event: InFlightEvent, failed: Failed) -> None:
+        delivery = event.delivery
+        if event.cancelled is not None:
+            self.cancelled(event, event.cancelled, f" after {duration(failed.seconds)}", failed.traceback)
+            return
+        verdict = policy.after_failure(delivery.message, failed, self.limits(event), self.moment())
+        if failed.kind is FailureKind.DROP:
+            self._log.dropped(delivery, failed.error, failed.seconds)
+        elif failed.kind is FailureKind.REPUBLISHED:
+            self._log.republished(delivery, failed.error, failed.traceback, failed.seconds)
+            if failed.traceback:
+                self._note_failure(delivery, failed.error.partition(":")[0], failed.error, "retried")
+        elif failed.kind is FailureKind.EXPIRED:
+            self._log.expired(delivery, failed.error)
+        elif failed.kind is FailureKind.NEWER:
+            self._queues[delivery.queue].failures.newer(time.monotonic())
+            if isinstance(verdict, Reschedule):
+                self._log.needs_newer_code(delivery, failed.error, verdict.delay)
+            else:
+                self._log.verdict(delivery, verdict)
+        elif failed.kind is FailureKind.RETRY and isinstance(verdict, Reschedule):
+            self._log.retry_requested(delivery, failed.after, failed.error, failed.seconds)
+        else:
+            its_own = failed.kind is FailureKind.BURY  # a deliberate burial does not count as a failure
+            self._log.verdict(delivery, verdict, failed.seconds, "" if its_own else failed.traceback, failed.error)
+            if isinstance(verdict, Ack):
+                self._log.request_failed(delivery, failed.error, failed.traceback, failed.seconds)
+            if not its_own:
+                kind = _NO_EXCEPTIONS.get(failed.kind) or failed.error.partition(":")[0]
+                self._note_failure(delivery, kind, failed.error, _fate(verdict))
+        self._carry_out(event, verdict, policy.reply_to_failure(failed.kind, failed.error, verdict))
+
+    def crashed(self, event: InFlightEvent, how: str, seconds: float | None = None) -> None:
+        """Retries or buries an event that killed its executor. ``how`` completes the sentence "its executor …"."""
+        if event.cancelled is not None:
+            self.cancelled(event, event.cancelled, ", and its process was killed, because it did not end")
+            return
+        verdict = policy.after_crash(event.delivery.message, how, self.limits(event), self.moment())
+        self._note_failure(event.delivery, f"a crash: its executor {how}", "", _fate(verdict))
+        self._log.verdict(event.delivery, verdict, seconds, error=f"its executor {how}")
+        self._carry_out(event, verdict, policy.reply_to_burial("Crashed", verdict))
+
+    def cut_short(self, events: Sequence[InFlightEvent], why: str, seconds: float | None = None) -> None:
+        """Records that events of one queue have run without an outcome. It does not settle them."""
+        if uncancelled := [event.delivery for event in events if event.cancelled is None]:
+            self._log.interrupted(uncancelled, why, seconds)
+
+    def interrupted(self, event: InFlightEvent, how: str, seconds: float | None = None, why: str = "") -> None:
+        """Counts a crash for an event of a prefork queue. Unless that settles the event, pass it to ``wait_again``:
+        its worker then learns of the crash at once, and not after all the events that wait in the broker.
+        ``why`` replaces ``how`` in the history."""
+        message = event.delivery.message
+        crashes = h.number(message.headers, h.CRASHES) + 1
+        if event.cancelled is not None or crashes >= self.limits(event).max_crashes:
+            self.crashed(event, how, seconds)
+            return
+        self.cut_short([event], why or f"its executor {how}", seconds)
+        log.warning("%s was interrupted: its executor %s", name(event.delivery), how)
+        self._note_failure(event.delivery, f"a crash: its executor {how}")
+        message.headers = message.headers | {h.CRASHES: crashes, h.LAST_ERROR: f"its executor {how}"}
+
+    def too_large(self, event: InFlightEvent, most: int) -> None:
+        """Buries an event that exceeds its queue's ``max_bytes``."""
+        verdict = policy.too_large(event.delivery.message, most, self.moment())
+        self._log.verdict(event.delivery, verdict)
+        self._carry_out(event, verdict, policy.reply_to_burial("TooLarge", verdict))
+
+    def resume_burial(self, event: InFlightEvent) -> None:
+        """Buries an event whose burial was postponed, without running it again."""
+        self._carry_out(event, policy.burial_resumed(event.delivery.message.headers))
+
+    def needs_newer_code(self, event: InFlightEvent, why: str) -> None:
+        """Postpones an event that only newer code can read, as if an executor had found that out."""
+        self._failed(event, Failed(FailureKind.NEWER, why, "", 0.0, 0.0, queue=event.delivery.queue, places=[]))
+
+    def replaced(self, event: InFlightEvent) -> None:
+        """Drops an event that ``unique_by`` has found to be a duplicate."""
+        self._log.replaced(event.delivery)
+        self._carry_out(event, Ack())
+
+    def missed(self, event: InFlightEvent) -> None:
+        """Drops a tick that a later time of its schedule has replaced."""
+        self._log.expired(event.delivery, "it has waited until a later time of its schedule was due")
+        self._carry_out(event, Ack())
+
+    def give_id(self, event: InFlightEvent) -> None:
+        """Replaces an event without an id by a copy with an id, which stays the same at every delivery."""
+        self._carry_out(event, Reschedule(event.delivery.message.headers, 0.0))
+
+    def mark_suspect(self, event: InFlightEvent, delay: float = 0.0) -> None:
+        """Replaces a suspect by a copy with a header that marks it. The copy's redeliveries are counted from zero."""
+        self._queues[event.delivery.queue].forget_suspect(event)
+        self._carry_out(event, policy.suspected(event.delivery.message, delay))
+
+    def postpone(self, event: InFlightEvent, delay: float) -> None:
+        """Reschedules an unstarted event for ``delay`` seconds later, without counting an attempt."""
+        self.expect_back(delay)
+        headers = event.delivery.message.headers
+        self._carry_out(event, Reschedule(h.rescheduled(headers, put_off=h.number(headers, h.PUT_OFF) + 1), delay))
+
+    def expect_back(self, delay: float) -> None:
+        """Records that an event which is ready to run has been put aside for ``delay`` seconds."""
+        self.postponed_until = max(self.postponed_until, time.monotonic() + delay)
+
+    def give_back(self, events: Sequence[InFlightEvent]) -> None:
+        """Returns unstarted events to the broker. A suspect is marked, so that any consumer isolates it."""
+        plain = []
+        for event in events:
+            order = self._order_of(event)
+            if order is not None:
+                order.withdrawn(event)
+            suspected = self._queues[event.delivery.queue].is_suspected(event)
+            if event.noted:  # a copy has no record of a start
+                self._carry_out(event, Reschedule(h.rescheduled(event.delivery.message.headers), 0.0))
+            elif order is None and (suspected or h.marked(event.delivery.message.headers)):
+                self.mark_suspect(event)
+            else:
+                plain.append(event)
+        if plain:
+            for event in plain:
+                self._in_flight.returned(event.delivery)
+            self._in_flight.left(plain)
+            self._session.give_back([event.delivery for event in plain])
+
+    def _carry_out(self, event: InFlightEvent, verdict: Verdict, reply: Reply | None = None) -> None:
+        """Carries out the verdict. If the event is a request, sends the reply first."""
+        event.state, event.verdict = InFlightState.SETTLED, verdict
+        if reply is not None and h.REPLY_TO in event.delivery.message.headers:
+            self.tasks.start(self._answer(event, verdict, reply))
+        else:
+            self.resume(event)
+
+    async def _answer(self, event: InFlightEvent, verdict: Verdict, reply: Reply) -> None:
+        if h.ERROR in reply.headers:
+            self._log.answered(event.delivery, str(reply.headers[h.ERROR]))
+        try:
+            await self._session.reply(event.delivery, reply)
+        except Exception:
+            log.exception("the reply to %s cannot be sent", name(event.delivery))
+        self.resume(event)
+
+    def resume(self, event: InFlightEvent) -> None:
+        """Carries out the event's stored verdict, or keeps it for the redelivery if the delivery is invalid."""
+        verdict = event.verdict
+        assert verdict is not None
+        order = self._order_of(event)
+        if not event.held:
+            self._keep(event, verdict)
+        elif isinstance(verdict, Ack):
+            self._acknowledge([event])
+        elif order is not None and isinstance(verdict, Reschedule):
+            # Store the attempts for the next consumer, if the broker can. That consumer gets its own 10 minutes.
+            noted = {name: value for name, value in verdict.headers.items() if name != h.HELD}
+            self.tasks.start(self._session.note(event.delivery, noted))
+            order.retry(event, verdict.headers, verdict.delay)
+        else:
+            self.tasks.start(self._replace(event, verdict))
+
+    async def _replace(self, event: InFlightEvent, verdict: Reschedule | Bury) -> None:
+        """Reschedules or buries the event. If that raises, buries it without its headers. If that raises too, returns
+        it to the broker after a delay. No other event is affected."""
+        delivery = event.delivery
+        if isinstance(verdict, Bury) and (problem := await self._call_hooks(delivery, verdict.headers)):
+            if event.delivery is delivery:  # otherwise its redelivery is being buried
+                self._postpone_burial(event, verdict, problem)
+            return
+        try:
+            replaced = await self._replaced(delivery, verdict)
+        except Exception as error:
+            log.exception("%s cannot be put back, so it is buried without its headers", name(delivery))
+            reason = f"it could not be put back: {type(error).__name__}: {error}"
+            was_buried, verdict = isinstance(verdict, Bury), policy.buried({}, reason, "", self.moment())
+            self._log.verdict(delivery, verdict)
+            try:
+                # The hooks need the event's own headers, which name the flow that waits for it.
+                headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
+                if not was_buried and (problem := await self._call_hooks(delivery, headers)):
+                    raise PostroomError(f"its burial cannot be recorded: {problem}")
+                replaced = await self._replaced(delivery, verdict)
+            except Exception:
+                log.exception(
+                    "%s cannot be buried either: it returns to its queue in %g s", name(delivery), GIVE_BACK_DELAY
+                )
+                await asyncio.sleep(GIVE_BACK_DELAY)
+                if event.held and event.delivery is delivery:
+                    self.give_back([event])
+                return
+        if not replaced:
+            self._keep(event, verdict)
+            return
+        self._in_flight.acknowledged([event.delivery])
+        self._in_flight.forget(event)
+        if (order := self._order_of(event)) is not None:
+            order.left(event)
+
+    async def _replaced(self, delivery: Delivery, verdict: Reschedule | Bury) -> bool:
+        if isinstance(verdict, Reschedule):
+            return await self._session.reschedule(delivery, verdict.headers, verdict.delay)
+        return await self._session.bury(delivery, verdict.headers)
+
+    async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
+        """Updates the event's flow and kept result, and returns the problem if that fails. Then waits up to
+        ``HOOKS_TIMEOUT`` for the application's hooks, which keep running if the burial proceeds without them."""
+        if self._hooks is None:
+            return ""
+        burial = asyncio.current_task()
+        assert burial is not None
+        self._with_hooks.add(burial)
+        try:
+            recording = await self._wait_for_hooks(self._hooks.record(delivery, headers), None)
+            if problem := recording.result() if recording.done() else "the consumer is about to exit":
+                return problem
+            notifying = await self._wait_for_hooks(self._hooks.notify(delivery, headers), HOOKS_TIMEOUT)
+        finally:
+            self._with_hooks.discard(burial)
+        if not notifying.done():
+            why = "the consumer is about to exit" if self._hurry.done() else f"it takes over {HOOKS_TIMEOUT:g} s"
+            log.warning("%s is buried before on_buried is done, because %s", name(delivery), why)
+        return ""
+
+    async def _wait_for_hooks(self, call: Coroutine[Any, Any, T], timeout: float | None) -> asyncio.Task[T]:
+        task = self.tasks.start(call)
+        self._with_hooks.add(task)
+        task.add_done_callback(self._with_hooks.discard)
+        either: set[asyncio.Future[Any]] = {task, self._hurry}
+        await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        return task
+
+    @cached_property
+    def _hurry(self) -> asyncio.Future[None]:
+        """Is done when burials must no longer wait for hooks."""
+        return asyncio.get_running_loop().create_future()
+
+    def _postpone_burial(self, event: InFlightEvent, verdict: Bury, problem: str) -> None:
+        """Lets the event wait like a retry, so that it occupies no part of its queue's prefetch."""
+        later = policy.burial_postponed(verdict, self.moment().now)
+        text = "%s is not buried yet, because its flow or its result cannot be updated. The next try is in %s: %s"
+        log.error(text, name(event.delivery), duration(later.delay), problem)
+        self._note_failure(event.delivery, "a burial that cannot be recorded")
+        self._carry_out(event, later)
+
+    def _keep(self, event: InFlightEvent, verdict: Verdict) -> None:
+        event.state, event.verdict = InFlightState.SETTLED, verdict
+        self._in_flight.remember(event)
+
+    # Background tasks
+
+    async def note_alone(self, event: InFlightEvent) -> None:
+        """Records at the broker, if it supports that, that a suspect is about to run in isolation. Only then can the
+        suspect be blamed if this consumer dies."""
+        headers = {**event.delivery.message.headers, h.SUSPECT: event.delivery.returns + 1}
+        if await self._session.note(event.delivery, headers):
+            event.delivery.message.headers = headers
+
+    async def note_starts(self, events: Sequence[InFlightEvent]) -> bool:
+        """Records at the broker that these events of one queue start. Returns False if they must not."""
+        if all(event.held for event in events) and await self._session.note_starts(
+            [each.delivery for each in events]
+        ):
+            return True
+        await asyncio.sleep(NOTE_RETRY_DELAY)
+        return False
+
+    def after_these(self, act: Callable[[], None]) -> None:
+        """Calls ``act`` once the current background tasks are done, not counting those held up by ``on_buried``."""
+        under_way = self.tasks.running.keys() - self._with_hooks
+        if not under_way:
+            act()
+            return
+
+        async def wait() -> None:
+            await asyncio.wait(under_way)
+            act()
+
+        self.tasks.start(wait())
+
+    async def finish(self, seconds: float) -> None:
+        """Waits up to ``seconds`` for the background tasks. The broker redelivers any event that stays unsettled."""
+        await self.tasks.wait(seconds)
+
+    async def finish_before_exit(self, seconds: float) -> None:
+        """Like ``finish``, but burials stop waiting for their hooks in time to be stored or postponed."""
+        await self.tasks.wait(seconds - STORING_TIME)
+        self._hurry.set_result(None)
+        deadline = time.monotonic() + STORING_TIME
+        while self.tasks.running and (left := deadline - time.monotonic()) > 0:  # a burial may start another task
+            await self.tasks.wait(left)
+
+    def _order_of(self, event: InFlightEvent) -> KeyOrder | None:
+        return self._queues[event.delivery.queue].order_of(event)
+
+    def limits(self, event: InFlightEvent) -> Limits:
+        declared = self._queues[event.delivery.queue].declaration
+        in_place = self._order_of(event) is not None
+        return Limits(declared.max_attempts, declared.backoff, declared.max_crashes, in_place)
+
+    def _note_success(self, events: Sequence[InFlightEvent], seconds: float | None) -> None:
+        self._log.consumed([event.delivery for event in events], seconds)
+        self._queues[events[0].delivery.queue].failures.consumed(time.monotonic(), len(events))
+
+    def _note_failure(self, delivery: Delivery, error: str, message: str = "", fate: Fate = "") -> None:
+        if its_name := h.name_of(delivery.message.headers):
+            error += f" in {its_name}"
+        self._queues[delivery.queue].failures.failed(time.monotonic(), delivery.message.id, error, message, fate)
+
+
+def _fate(verdict: Verdict) -> Fate:
+    return "buried" if isinstance(verdict, Bury) else "retried" if isinstance(verdict, Reschedule) else ""

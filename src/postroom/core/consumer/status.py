@@ -1,0 +1,174 @@
+"""The consumer's status reports and its health check."""
+
+import asyncio
+import socket
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.policy.checks import long_after
+from postroom.base.policy.report import MAX_RUNNING, ExecutorReport, KeyShare, Running, WorkerReport, busiest
+from postroom.base.system import disks
+from postroom.base.wire.headers import name_of
+from postroom.core.executor.protocol import GetStacks
+
+from .executor_process import Busy
+from .executors import Executors
+from .memory import ExecutorMemory
+from .queue_state import QueueState
+from .watchdog import Watchdog
+
+MAX_STACKS: Final = 5  # in a report; the longest-running events get one
+MAX_PAYLOAD: Final = 160  # bytes of a running event's payload in a report
+MAX_REASON_LENGTH: Final = 300  # characters of a startup error; the log has the full text
+STACK_AFTER: Final = 60.0  # seconds of run time after which an event's stack is reported at the latest
+CHECK_INTERVAL: Final = 1.0  # seconds between checks whether a queue is empty
+DISK_INTERVAL: Final = 10.0
+START_TIMEOUT: Final = 60.0  # seconds that an executor may take to start, before that is a problem
+
+
+class Status:
+    """Reports the state of the consumer ``name``. For ``project``, see ``queues.project``."""
+
+    def __init__(
+        self,
+        queues: Mapping[str, QueueState],
+        executors: Executors,
+        watchdog: Watchdog,
+        name: str,
+        project: list[str],
+    ) -> None:
+        self.stopping = False
+        self.release = ""
+        self._project = project
+        self._disks: list[disks.Disk] = []
+        self._memory = ExecutorMemory(executors)
+        self._queues = queues
+        self._executors = executors
+        self._watchdog = watchdog
+        self._name = f"{name} on {socket.gethostname()}"
+        self._room: set[str] = set()
+        self._able: dict[str, float] = {}  # when an executor was last seen to be ready, by the queue's name
+
+    async def run(self) -> None:
+        """Keeps the reports up to date, until it is cancelled."""
+        await asyncio.gather(self._watch_queues(), self._watch_disks(), self._memory.run())
+
+    async def _watch_disks(self) -> None:
+        await asyncio.sleep(CHECK_INTERVAL)  # the consumer's start comes first
+        while True:
+            self._disks = await asyncio.to_thread(disks.of_this_process)
+            await asyncio.sleep(DISK_INTERVAL)
+
+    async def _watch_queues(self) -> None:
+        """Periodically records which queues are empty, and requests the stacks of long-running workers. A queue
+        counts as empty if its prefetch was at most half used at two checks in a row."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL)
+            now = time.monotonic()
+            self._able |= {queue.name: now for queue in self._queues.values() if queue.executors}
+            room = {queue.name for queue in self._queues.values() if self._has_room(queue)}
+            for name in room & self._room:
+                self._queues[name].emptied = now
+            self._room = room
+            for executor in self._executors.all:
+                if executor.able and any(self._runs_long(busy) for busy in executor.busy()):
+                    executor.send(GetStacks())
+
+    def healthy(self) -> bool:
+        """Returns False only if a restart could help. An idle consumer is healthy, even during a broker outage."""
+        return self._watchdog.is_active and not any(map(self._watchdog.is_starved, self._queues))
+
+    def reports(self) -> list[WorkerReport]:
+        now = time.monotonic()
+        running, processes = self._running(), self._memory.reports()
+        return [
+            self._report(queue, now, running.get(name, []), processes.get(name, []))
+            for name, queue in self._queues.items()
+        ]
+
+    def _running(self) -> dict[str, list[Running]]:
+        """Returns the running events by queue, including those in the quarantine and in executors with old code."""
+        found: dict[str, list[Running]] = {}
+        for executor in self._executors.all:
+            for busy in executor.busy() if executor.ready else ():
+                stack = busy.stack if self._runs_long(busy) else ""
+                message, progress = busy.event.delivery.message, busy.event.progress
+                name = name_of(message.headers)
+                its = Running(message.id, busy.seconds, busy.limit, executor.pid, stack, progress, name)
+                found.setdefault(busy.queue.name, []).append(its)
+        return found
+
+    def _runs_long(self, busy: Busy) -> bool:
+        mean = self._queues[busy.queue.name].tally.mean
+        return busy.seconds > min(STACK_AFTER, long_after(busy.limit, mean))
+
+    def _has_room(self, queue: QueueState) -> bool:
+        # A consumer that receives nothing also has room, so ask the watchdog whether events are waiting.
+        wanted = queue.prefetch
+        if wanted is None or self._in_hand(queue) > wanted // 2 or self._watchdog.waits(queue.name):
+            return False
+        return queue.throttling is None or queue.throttling.put_off == 0
+
+    def _report(
+        self, queue: QueueState, now: float, running: list[Running], processes: list[ExecutorReport]
+    ) -> WorkerReport:
+        tally, slots = queue.tally, queue.slots
+        running = sorted(running, key=lambda its: -its.seconds)[:MAX_RUNNING]
+        running[MAX_STACKS:] = [structs.replace(its, stack="") for its in running[MAX_STACKS:]]
+        limited = None if queue.throttling is None else queue.throttling.limited(queue.waiting)
+        if limited is not None and limited.at_once and limited.most is None:
+            slots = min(slots, limited.at_once)
+        return WorkerReport(
+            consumer=self._name,
+            queue=queue.name,
+            up=now - tally.began,
+            slots=slots,
+            mean=tally.mean,
+            rate=tally.rate(now),
+            done=tally.done,
+            in_hand=self._in_hand(queue),
+            quiet=None if tally.latest is None else now - tally.latest,
+            emptied=None if queue.emptied is None else now - queue.emptied,
+            problem=self._problem(queue, now),
+            running=running,
+            stopping=self.stopping,
+            executors=queue.executors,
+            limited=limited,
+            failures=queue.failures.report(now),
+            project=self._project,
+            release=self.release,
+            processes=processes,
+            grace=self._executors.grace,
+            busiest=self._busiest(queue),
+            disks=self._disks,
+            payloads=self._payloads(queue, {its.event for its in running}),
+        )
+
+    def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:
+        messages = (event.delivery.message for event in self._executors.events(queue.name)) if ids else ()
+        return {each.id: each.body[:MAX_PAYLOAD].decode(errors="replace") for each in messages if each.id in ids}
+
+    def _busiest(self, queue: QueueState) -> KeyShare | None:
+        if queue.throttling is not None:
+            return busiest(queue.throttling.by_key(queue.waiting))
+        return None if queue.order is None else busiest(queue.order.by_key())
+
+    def _problem(self, queue: QueueState, now: float) -> str:
+        """Returns why the queue is not being consumed, or "" if it is, or if its executor may still be starting."""
+        if self.stopping:
+            return ""
+        if self._watchdog.is_starved(queue.name):
+            return "events wait for it, and none has come to it for a minute"
+        if queue.executors:
+            return ""
+        *_, last = ("", *queue.cannot_start.strip().splitlines())  # the last line of a traceback is the exception
+        if last:
+            return f"its executor does not start: {last[:MAX_REASON_LENGTH]}"
+        seconds = now - self._able.get(queue.name, queue.tally.began)
+        return f"its executor has not started for {seconds:.0f} s" if seconds > START_TIMEOUT else ""
+
+    def _in_hand(self, queue: QueueState) -> int:
+        return len(queue.waiting) + self._executors.load(queue.name)

@@ -1,0 +1,142 @@
+"""Enforces time limits.
+
+At half of its limit, an event's stacks are logged. At the limit, or when the event is cancelled, an exception is
+raised in the worker. At the hard limit the executor is killed. If the connection is lost, the executor of an
+ordered or limited event is killed before another consumer can get the event's key.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from postroom.brokers.session import InHandLimit
+from postroom.core.executor.protocol import QueueDeclaration
+
+from .choice import in_short
+from .executor_process import Busy, ExecutorProcess
+from .in_flight import InFlightEvent, InFlightState
+from .log import Log, name
+
+_log = logging.getLogger("postroom")
+
+
+def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, limit: InHandLimit | None) -> None:
+    """Warns about queues whose events may run for longer than the broker allows."""
+    if limit is None:
+        return
+    if prefork := [queue.name for queue in queues if queue.prefork is not None and queue.timeout is None]:
+        _log.warning("a task of %s may have no time limit, but %s", in_short(prefork), limit.advice)
+    for queue in queues:
+        if queue.name in prefork:
+            continue
+        if queue.timeout is None:
+            _log.warning("%s has no time limit, but %s", queue.name, limit.advice)
+        elif queue.timeout + kill_after > limit.seconds:
+            _log.warning("%s may take %g s, but %s", queue.name, queue.timeout + kill_after, limit.advice)
+
+
+MIN_MARGIN: Final = 0.4  # seconds in which a worker can react to its soft limit, however close the hard one is
+MAX_IDLE_CHECKS: Final = 100  # checks in a row (10 s) without a start; then the executor is replaced
+
+
+class TimeLimits:
+    """Enforces the time limits in a pool. ``kill_after`` is the seconds from the soft limit to the hard one, unless
+    an event has its own."""
+
+    def __init__(self, kill_after: float, log: Log) -> None:
+        self._kill_after = kill_after
+        self._log = log
+        self._warned: set[InFlightEvent] = set()  # events that are past half of their limit, and logged
+        # By pid, for its threads and its loop if they run nothing: their oldest event, and for how many checks it has
+        # not started.
+        self._oldest: dict[tuple[int, bool], tuple[InFlightEvent, int]] = {}
+        self._over: dict[int, set[InFlightEvent]] = {}  # by pid: events past their hard limit at the last check
+
+    def enforce(self, executor: ExecutorProcess) -> None:
+        """Checks the running events of one executor. The pool calls this ten times a second."""
+        self._warned = {event for event in self._warned if event.state is InFlightState.RUNNING}
+        if self._stop_disconnected(executor):
+            return
+        running = executor.busy()
+        if self._stands_still(executor, running, False) | self._stands_still(executor, running, True):
+            _log.warning("executor %d has events and has started none for 10 s: it is replaced", executor.pid)
+            if running:
+                executor.end()
+            else:
+                executor.kill()
+                return
+        over: list[Busy] = []
+        neighbours = False
+        for busy in running:
+            limit = busy.limit
+            if limit is not None and busy.seconds >= limit / 2 and busy.event not in self._warned:
+                self._warned.add(busy.event)
+                self._log.runs_long(busy.event.delivery, busy.seconds, limit, executor.pid)
+                executor.dump_stacks()
+            if max(busy.past_limit, busy.past_cancel) >= 0:
+                executor.interrupt(busy)
+            if self._past_hard_limit(busy) >= 0:
+                over.append(busy)
+            else:
+                neighbours = True
+        # We read the scoreboard while the executor writes it. So only what we have seen twice counts.
+        before = self._over.pop(executor.pid, set())
+        if over:
+            self._over[executor.pid] = {busy.event for busy in over}
+        confirmed = [busy for busy in over if busy.event in before]
+        if confirmed:
+            self._end(executor, confirmed, neighbours)
+
+    def _past_hard_limit(self, busy: Busy) -> float:
+        """Returns the seconds since the event reached its hard limit. They are negative if it has not."""
+        margin = self._kill_after if busy.margin is None else max(busy.margin, MIN_MARGIN)
+        return max(busy.past_limit - margin, busy.past_cancel - self._kill_after)
+
+    def _stop_disconnected(self, executor: ExecutorProcess) -> bool:
+        """Kills the executor if it holds an event whose key is about to move to another consumer, and returns whether
+        it did. This does not count as a failed attempt for any event."""
+        now = time.monotonic()
+        event = next((event for event in executor.events.values() if event.stop_at <= now), None)
+        if event is None:
+            return False
+        _log.warning(
+            "executor %d is killed: the broker is gone, and another consumer may soon start %s or the next event"
+            " of its key; all events that ran there run again",
+            executor.pid,
+            name(event.delivery),
+        )
+        executor.end()
+        executor.kill()
+        for each in executor.events.values():
+            each.stop_at = math.inf  # this is logged once, however long the process takes to end
+        return True
+
+    def _stands_still(self, executor: ExecutorProcess, running: list[Busy], on_loop: bool) -> bool:
+        """Returns whether the executor's event loop, or else its threads, hold events but start none, in which case
+        no time limit applies. A signal may have stopped the process, or a callback may block the loop."""
+        before, looks = self._oldest.pop((executor.pid, on_loop), (None, 0))
+        if any(busy.queue.kind.is_async == on_loop for busy in running):
+            return False
+        oldest = next((event for event in executor.events.values() if executor.is_async(event) == on_loop), None)
+        if oldest is not None and (oldest is not before or looks < MAX_IDLE_CHECKS):
+            self._oldest[executor.pid, on_loop] = (oldest, looks + 1 if oldest is before else 1)
+            return False
+        return oldest is not None
+
+    def _end(self, executor: ExecutorProcess, over: list[Busy], neighbours: bool) -> None:
+        """Kills the executor. If it also runs events that are within their limits, these first get ``kill_after``
+        seconds to finish, unless the publisher has set the hard limit."""
+        executor.overdue.update(busy.event for busy in over)  # the first of a batch stands for all of it
+        was_stopping = executor.stopping
+        executor.end()
+        strict = any(busy.margin is not None and busy.past_limit >= busy.margin for busy in over)
+        if strict or not neighbours or max(map(self._past_hard_limit, over)) >= self._kill_after:
+            others = [name(busy.event.delivery) for busy in executor.busy() if busy.event not in executor.overdue]
+            if others and not executor.killed:
+                text = "executor %d is killed because of %s; interrupted with it, and to run again: %s"
+                _log.warning(text, executor.pid, name(over[0].event.delivery), in_short(others))
+            executor.kill()
+        elif not was_stopping:
+            _log.warning("executor %d is over its hard limit; it ends when its other events are done", executor.pid)

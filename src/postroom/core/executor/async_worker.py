@@ -1,0 +1,219 @@
+"""Async workers: one event loop for all of them, and one task for each event or batch."""
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from concurrent.futures import Future
+from functools import partial
+
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import event_of
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.statements import Scope
+from postroom.core.runtime.worker_loop import current_loop
+
+from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
+from .protocol import RUNNING, Item, Scoreboard
+from .report import Report
+from .slot import Slot
+from .stack import of_task
+
+ENFORCE_INTERVAL = 0.1  # seconds
+_NOTHING_AROUND = contextlib.nullcontext()
+
+
+class Slots:
+    """The slots that the async workers of an executor share. Only the loop's thread takes and returns them.
+
+    While any is taken, ``loop`` enforces their time limits too, because the main thread may be running a synchronous
+    worker that takes no signals. The consumer sees from the same timer whether the loop is blocked."""
+
+    def __init__(self, scoreboard: Scoreboard, loop: asyncio.AbstractEventLoop | None, *slots: Slot) -> None:
+        self._scoreboard = scoreboard
+        self._loop = loop
+        self._timer: asyncio.TimerHandle | None = None
+        self.all = list(slots)
+        self.free = list(slots)
+
+    def take(self) -> Slot:
+        if self._timer is None:
+            self._enforce_later()
+        if self.free:
+            return self.free.pop()
+        self.all.append(Slot(self._scoreboard))
+        return self.all[-1]
+
+    def _enforce_later(self) -> None:
+        self._scoreboard.loop_due = time.monotonic() + ENFORCE_INTERVAL
+        self._timer = None if self._loop is None else self._loop.call_later(ENFORCE_INTERVAL, self._enforce)
+
+    def _enforce(self) -> None:
+        self._timer = None
+        if len(self.free) < len(self.all):
+            self._enforce_later()
+            for slot in self.all:
+                slot.enforce()
+
+
+class WorkerTasks:
+    """Runs the events of one async worker as tasks on ``loop``. Any thread may call ``put``, ``recall`` and ``end``.
+
+    A worker may cancel all tasks on the loop, or stop it. So a task's done callback frees its slot, and an event
+    whose task was cancelled before it started is queued again.
+    """
+
+    def __init__(self, report: Report, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
+        self._runner = report.runner
+        self._report = report
+        self._slots = slots
+        self._most = 0  # how many events may run at a time
+        self._waiting: deque[Job] = deque()
+        self._unstarted: dict[Slot, Job] = {}  # they have a task, but another may block the loop before it runs
+        self._is_batch = report.runner.kind.is_batch
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = loop
+        self._end: Future[None] | None = None
+
+    def put(self, items: list[Item], slots: int) -> None:
+        """Queues events to be consumed, ``slots`` at a time. For a batch worker they are one batch."""
+        self._most = slots
+        self._waiting.extend([list(items)] if self._is_batch else items)
+        self._loop.call_soon_threadsafe(self._begin)
+
+    def recall(self) -> list[int]:
+        """Removes the events that have not started. Returns their places."""
+        jobs = [job for slot in self._unstarted.copy() if (job := self._unstarted.pop(slot, None)) is not None]
+        while (job := self._next()) is not None:
+            jobs.append(job)
+        return [item.place for job in jobs for item in items_of(job)]
+
+    def _next(self) -> Job | None:
+        try:
+            return self._waiting.popleft()
+        except IndexError:  # perhaps another thread has just taken it
+            return None
+
+    def end(self) -> Future[None]:
+        """Declares that no more events will come. The future completes when all are consumed or recalled."""
+        self._end = Future()
+        self._loop.call_soon_threadsafe(self._begin)
+        return self._end
+
+    def _begin(self) -> None:
+        while len(self._tasks) < self._most and (job := self._next()) is not None:
+            if len(self._tasks) >= self._most:  # ``put`` has lowered the number just now
+                self._waiting.appendleft(job)
+                break
+            slot = self._slots.take()
+            self._unstarted[slot] = job
+            task = self._loop.create_task(self._consume(slot), context=self._runner.context.copy())
+            self._tasks.add(task)  # the loop itself holds it weakly
+            task.add_done_callback(partial(self._ended, slot))
+        if self._end is not None and not self._end.done() and not self._tasks:
+            self._end.set_result(None)
+
+    def _ended(self, slot: Slot, task: "asyncio.Task[None]") -> None:
+        self._tasks.discard(task)
+        if (job := self._unstarted.pop(slot, None)) is not None:
+            self._waiting.appendleft(job)
+        self._slots.free.append(slot)
+        self._begin()
+
+    async def _consume(self, slot: Slot) -> None:
+        runner = self._runner
+        task = asyncio.current_task()
+        assert task is not None
+        # The signal's handler runs on the main thread, but only this thread may cancel the task.
+        slot.interrupt = lambda: (self._loop.call_soon_threadsafe(_cancel, task, slot.statements), None)[1]
+        slot.stack = partial(of_task, task)
+        runner.compose()
+        if runner.has_database:
+            slot.begin()
+        with entered(runner.around_delivery) if runner.around_delivery else _NOTHING_AROUND:
+            if (job := self._unstarted.pop(slot, None)) is not None:  # otherwise it was recalled
+                await (self._attempt_batch(job, slot) if isinstance(job, list) else self._attempt(job, slot))
+        slot.vacate()
+
+    async def _attempt(self, item: Item, slot: Slot) -> None:
+        runner = self._runner
+        error: BaseException | None = None
+        reply: bytes | None = None
+        try:
+            slot.arm(item.place)
+            payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+            events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
+            attempt = Attempt(
+                runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping, slot.interruption
+            )
+            returned = await runner.call(attempt)
+            if item.headers and h.awaits_result(item.headers):
+                reply = await asyncio.to_thread(runner.deliver_result, attempt, returned)
+        except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
+            error = raised
+        why = slot.disarm()
+        self._report.settle(
+            item, error if error is None else _cause(error, why), reply, slot.started, not self._waiting
+        )
+
+    async def _attempt_batch(self, items: list[Item], slot: Slot) -> None:
+        """Consumes a batch. If it fails, its halves are queued as the next batches, and so get tasks of their own."""
+        report, runner = self._report, self._runner
+        report.scoreboard.mark_all([item.place for item in items], RUNNING)
+        good: list[Opened] = []
+        for item in items:
+            try:
+                slot.arm(item.place)  # decoding runs the application's code too
+                payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+                good.append((item, event_of(runner.name, item), payload))
+            except BaseException as raised:  # noqa: BLE001 - it is the failure of this event
+                report.settle(item, _cause(raised, slot.disarm()), None, slot.started, False)
+        error: BaseException | None = None
+        try:
+            if good:
+                slot.arm(good[0][0].place)
+                with marking_done(report, good):
+                    await runner.call(begin_part(report, good, partial(_restart_time_limit, slot, slot.started)))
+        except BaseException as raised:  # noqa: BLE001 - whatever a worker raises is its failure
+            error = raised
+        why = slot.disarm()
+        if good:
+            halves = end_part(
+                report, good, error if error is None else _cause(error, why), slot.started, not self._waiting
+            )
+            self._waiting.extendleft([item for item, _, _ in half] for half in reversed(halves))
+
+
+def _cancel(task: "asyncio.Task[None]", statements: Scope) -> None:
+    if task.cancel():
+        statements.cancel()
+
+
+def _opens_slowly(item: Item) -> bool:
+    """Returns whether an extension uses a database before it admits the event."""
+    return h.STEP in item.headers or h.CANCELS in item.headers
+
+
+def _cause(error: BaseException, why: BaseException | None) -> BaseException:
+    """Returns the exception to report for a worker's ``error``. ``why`` its slot has cancelled it, if so."""
+    if isinstance(error, asyncio.CancelledError):
+        if why is not None:
+            return why.with_traceback(error.__traceback__)
+        if not error.args:
+            error.args = ("its task was cancelled, by its own worker or by one that cancelled all tasks",)
+    return error
+
+
+def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) -> None:
+    # A thread that a task has started may outlive it, and must not restart the next event's time limit.
+    if slot.started == started:
+        slot.restart(limit)
+
+
+def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
+    """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
+    loop = current_loop.get()
+    tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)
+    tasks.put(items, 1)
+    loop.wait(tasks.end())

@@ -1,0 +1,63 @@
+"""Calls the extensions' hooks for an event that becomes a dead letter."""
+
+from collections.abc import Callable, Sequence
+from contextvars import copy_context
+from functools import partial
+
+from postroom.base.wire.message import Headers, Message
+from postroom.core.queues import registry
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.runtime import current
+
+from .lifespans import Lifespans
+
+
+def recorders(queue: str, headers: Headers) -> list[Extension]:
+    """Returns the built-in extensions that have an ``on_buried`` for an event with these headers."""
+    extensions = current().extensions
+    assignment = registry.assignments().get(queue)  # a reload may have removed it
+    found = extensions.select(Extension.on_buried, assignment.extensions if assignment else (), headers)
+    return [each for each in found if each not in extensions.installed]
+
+
+def listeners() -> list[Extension]:
+    """Returns the application's extensions that have an ``on_buried``."""
+    extensions = current().extensions
+    return [each for each in extensions.select(Extension.on_buried) if each in extensions.installed]
+
+
+def record(queue: str, message: Message) -> list[BaseException]:
+    """Calls the hooks of the built-in extensions, and returns what they have raised. The message has the headers of
+    the dead letter."""
+    return _errors_of([partial(_call, each.on_buried, queue, message) for each in recorders(queue, message.headers)])
+
+
+def notify(queue: str, message: Message, lifespans: Lifespans, crashed: bool = False) -> list[BaseException]:
+    """Calls the application's hooks after its lifespans have started, and returns what they have raised.
+    ``crashed``: the event has just killed its executor, so the ``on_crash`` hooks are called first."""
+    on_crash = current().extensions.select(Extension.on_crash) if crashed else []
+    calls: list[Callable[[], None]] = [partial(_call, each.on_crash, queue, message) for each in on_crash]
+    if installed := listeners():
+        calls += [lifespans.start, *(partial(_call, each.on_buried, queue, message) for each in installed)]
+    return _errors_of(calls)
+
+
+def _errors_of(calls: Sequence[Callable[[], None]]) -> list[BaseException]:
+    errors: list[BaseException] = []
+    for call in calls:
+        try:
+            call()
+        except BaseException as error:  # noqa: BLE001 - the other hooks are called too
+            errors.append(error)
+    return errors
+
+
+def _call(hook: Callable[[str, Message], None], queue: str, message: Message) -> None:
+    """Calls a hook in a context of its own."""
+
+    def surrounded() -> None:
+        with entered([each.around_burial for each in current().extensions.select(Extension.around_burial)]):
+            hook(queue, message)
+
+    copy_context().run(surrounded)

@@ -1,0 +1,386 @@
+"""The process that runs workers: it imports the application, gets events from the consumer, and hands them to
+threads."""
+
+import faulthandler
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from itertools import chain
+from typing import Any, Final
+
+from msgspec import structs
+
+from postroom.base.system.child_processes import PR_SET_PDEATHSIG, handle_signal, prctl, restore_python_path
+from postroom.base.system.threads import patched_by_gevent
+from postroom.brokers.connect import may_join_transactions
+from postroom.core.queues import discovery, exception_text, project, registry, unused_broker
+from postroom.core.queues.assign import Assignment
+from postroom.core.queues.worker import BatchWorker, Worker
+from postroom.core.runtime.extension import ConsumerMoment, Extension
+from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.runtime import current, override, settings
+from postroom.core.runtime.worker_loop import WorkerLoop, current_loop
+from postroom.errors import DeclarationError, PostroomError
+
+from . import burial, fork, worker_log
+from .lifespans import Lifespans
+from .own_thread import OwnThread
+from .protocol import (
+    PROTOCOL,
+    READ_AT_ONCE,
+    SOFT_LIMIT,
+    STACKS,
+    Announce,
+    CallHooks,
+    Declared,
+    Down,
+    Fork,
+    Forked,
+    Frames,
+    HooksDone,
+    QueueDeclaration,
+    Ready,
+    RecordBurial,
+    Scoreboard,
+    Serve,
+    Start,
+    StartFailed,
+    Stop,
+    Unable,
+    sender,
+)
+from .runner import QueueRunner
+from .workers import Started, Workers
+
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def main(sock_fd: int, scoreboard_fd: int) -> None:
+    """Runs an executor until it is told to stop or its consumer is gone. The arguments are inherited descriptors."""
+    channel = Channel(sock_fd, scoreboard_fd)
+    start = next(channel.inbox)
+    assert isinstance(start, Start)
+    if start.protocol != PROTOCOL:
+        reason = "Postroom itself has been updated meanwhile: start process_queue again"
+        channel.send(StartFailed(reason, outdated=True))
+        return
+    _prepare_process()
+    sys.path[:] = start.path
+    restore_python_path()
+    log = worker_log.log_to_stderr(start.log)
+    try:
+        declared = declare(start)
+        log.imported()
+        declared.announces = before_serving(start.queues)
+        if start.forks:
+            for extension in current().extensions.select(Extension.before_fork):
+                extension.before_fork()
+            declared.fork_obstacle = fork.obstacle((sock_fd, scoreboard_fd))
+        channel.send(declared)
+    except PostroomError as error:
+        channel.send(StartFailed(str(error)))
+        return
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - an import may raise anything; the consumer logs it
+        channel.send(StartFailed(exception_text.of_start(error)))
+        return
+    work(channel, declared, start, log)
+
+
+def work(channel: "Channel", declared: Declared, start: Start, log: worker_log.WorkerLog) -> None:
+    """Makes the copies that the consumer asks for, and then runs workers or hooks. Each copy continues here."""
+    while isinstance(message := next(channel.inbox), Fork):
+        channel = _forked(channel, message, declared, start)
+    channel.expects_fork = False
+    current_loop.set(loop := WorkerLoop())
+    with closing(loop), ExitStack() as stops:
+        started, threads = _started(chain([message], channel.inbox), channel, log, stops)
+        if started:
+            _serve(started, threads, channel, log)
+
+
+def _serve(started: list[Started], threads: int | None, channel: "Channel", log: worker_log.WorkerLog) -> None:
+    workers = Workers(started, threads, Scoreboard(channel.scoreboard_fd), channel.send)
+    log.running = workers.running
+    handle_signal(SOFT_LIMIT, lambda *_: workers.enforce_limits())
+    workers.start()
+    drain_unused_outbox()
+    database = current().database
+    channel.send(Ready([] if database is None else database.connection_pools()))
+    workers.run(channel.inbox)
+
+
+class Channel:
+    """An executor's connection to its consumer. ``inbox`` yields the consumer's messages, and exits the process if
+    the consumer is gone. ``received`` are the descriptors that have come with a ``Fork``."""
+
+    def __init__(self, sock_fd: int, scoreboard_fd: int) -> None:
+        for fd in (sock_fd, scoreboard_fd):
+            os.set_inheritable(fd, False)
+        self._sock = socket.socket(fileno=sock_fd)
+        self._sock.setblocking(True)  # the application may have set a default timeout
+        self.scoreboard_fd = scoreboard_fd
+        self.send = sender(self._sock)
+        self.inbox = self._messages()
+        self.expects_fork = True
+        self.received: list[int] = []
+
+    def _messages(self) -> Iterator[Any]:
+        frames = Frames(Down)
+        with suppress(ConnectionResetError):  # it was killed before it had read what we sent
+            while data := self._receive_with_fds() if self.expects_fork else self._sock.recv(READ_AT_ONCE):
+                yield from frames.feed(data)
+        os._exit(1)
+
+    def _receive_with_fds(self) -> bytes:
+        data, self.received, _, _ = socket.recv_fds(self._sock, READ_AT_ONCE, 2)
+        return data
+
+    def close(self) -> None:
+        self._sock.close()
+        os.close(self.scoreboard_fd)
+
+
+def _forked(channel: Channel, request: Fork, declared: Declared, start: Start) -> Channel:
+    """Forks this process. Returns a new channel in the copy, and the same one in the original. If the fork fails, the
+    consumer finds the copy's socket closed."""
+    if any(queue.kind.is_async for queue in declared.queues):
+        from . import async_worker  # noqa: F401 - the copies share it
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    try:
+        is_copy = len(channel.received) == 2 and fork.fork(request.template, start.foreground)
+    except OSError as error:
+        print(f"postroom: cannot fork an executor: {error}", file=sys.stderr)
+        is_copy = False
+    if not is_copy:
+        for fd in channel.received:
+            os.close(fd)
+        return channel
+    channel.close()
+    for number, handler in handlers.items():
+        if signal.getsignal(number) is not handler:  # a fork removes Postroom's handlers
+            signal.signal(number, handler)
+            signal.siginterrupt(number, False)
+    _bind_to_consumer()
+    own = Channel(*channel.received)
+    own.send(Forked(os.getpid()))
+    if not request.template:
+        own.send(declared)
+    return own
+
+
+def drain_unused_outbox() -> None:
+    """Starts publishing leftover rows of the outbox if its database may be the broker too, which has no relay."""
+    configured = settings()
+    if may_join_transactions(configured.broker) and (configured.outbox is not None or current().database is not None):
+        from postroom.core.relay.unused_outbox import publish_unused  # most executors do not need it
+
+        publish_unused()
+
+
+def _prepare_process() -> None:
+    # Only the consumer stops an executor: first it takes back the events that have not started.
+    for number in STOP_SIGNALS:
+        if signal.getsignal(number) != signal.SIG_IGN:  # it stays ignored for child processes, as nohup intends
+            handle_signal(number, lambda *_: None)
+            signal.siginterrupt(number, False)
+    os.register_at_fork(after_in_child=lambda: faulthandler.unregister(STACKS))
+    _bind_to_consumer()
+
+
+def _bind_to_consumer() -> None:
+    """Lets the consumer ask for stacks. The process dies with its consumer, even while C code runs and the closed
+    socket goes unnoticed."""
+    faulthandler.register(STACKS, all_threads=True, chain=False)
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def declare(start: Start) -> Declared:
+    """Imports the application. Returns its queues and where the broker is. Raises DeclarationError for a declaration
+    that cannot work here, and whatever the import raises."""
+    override(**start.flags)
+    discovery.load(start.app)
+    current().configuration.keep_folder()
+    refuse_gevent()
+    configured, extensions = settings(), current().extensions
+    for extension in extensions.select(Extension.declare):
+        for name in start.queues:
+            extension.declare(name)
+    assignments = registry.assignments()
+    for name, assignment in assignments.items():
+        for extension in extensions.select(Extension.check, assignment.extensions):
+            extension.check(name)
+    return Declared(
+        [declaration_of(each) for each in assignments.values()],
+        configured.broker,
+        configured.secrets,
+        [queue.name for queue in registry.queues() if queue.name not in assignments],
+        [name for name in assignments if burial.recorders(name, {})],
+        bool(extensions.select(Extension.on_crash)),
+        configured.alerts,
+        project.packages(),
+        sorted(extensions.headers),
+        broker_warning=unused_broker.warning(configured),
+        release=configured.release or "",
+        history=configured.history_options,
+        has_burial_listeners=bool(burial.listeners()),
+    )
+
+
+def before_serving(named: Sequence[str]) -> bool:
+    """Calls the extensions' hook for the named queues, or else for all. Returns whether any wants announcements."""
+    queues = named or list(registry.assignments())
+    wanted = [each.before_serving(queues) for each in current().extensions.select(Extension.before_serving)]
+    return any(wanted)
+
+
+def around_serving(queues: Sequence[str]) -> ExitStack:
+    """Enters what the extensions put around the work for these queues."""
+    extensions = current().extensions.select(Extension.around_serving)
+    return entered([partial(each.around_serving, queues) for each in extensions])
+
+
+def announce(moment: ConsumerMoment) -> list[str]:
+    """Calls the extensions' ``on_consumer``, and returns the tracebacks of those that raised."""
+    errors = []
+    for extension in current().extensions.select(Extension.on_consumer):
+        try:
+            extension.on_consumer(moment)
+        except Exception as error:  # noqa: BLE001 - the consumer logs it
+            errors.append(exception_text.of_start(error))
+    return errors
+
+
+def refuse_gevent() -> None:
+    """Raises DeclarationError if gevent has patched Python's threads, because the executor would then hang."""
+    if patched_by_gevent():
+        raise DeclarationError(
+            "workers need real threads, and gevent's monkey.patch_all() has replaced them. Call it only where the "
+            "web server starts (gunicorn -k gevent calls it by itself), not in a module that workers import. To have "
+            "many events in hand at a time, write the worker as an async function or give it concurrency="
+        )
+
+
+def declaration_of(assignment: Assignment) -> QueueDeclaration:
+    """Returns the options of a queue and its worker, as they are sent to the consumer."""
+    queue, options = assignment.queue, assignment.options
+    preforks = (extension.prefork(queue.name) for extension in current().extensions.select(Extension.prefork))
+    return QueueDeclaration(
+        **structs.asdict(options),
+        name=queue.name,
+        kind=assignment.kind,
+        max_attempts=queue.max_attempts,
+        backoff=queue.backoff,
+        max_crashes=queue.max_crashes,
+        max_bytes=queue.max_bytes,
+        ordered=queue.order is not None,
+        schedule=assignment.schedule,
+        throttle=queue.throttle,
+        companions=assignment.companions,
+        prefork=next(filter(None, preforks), None),
+        search_by=queue.search_by,
+        keep_details=queue.keep_details,
+        jobs={name: job.queue.version for name, job in assignment.jobs.items()},
+    )
+
+
+def _started(
+    inbox: Iterator[Any], channel: Channel, log: worker_log.WorkerLog, stops: ExitStack
+) -> tuple[list[Started], int | None]:
+    """Starts the lifespans, and the workers of the queues that the consumer names. Returns all workers or none, and
+    the most threads for them. ``stops`` gets what must be stopped at the end. An executor that runs the hooks for
+    dead letters stays in this function until it is stopped."""
+    started: dict[str, Started] = {}
+
+    def give_up(reason: str) -> None:
+        channel.send(StartFailed(reason))
+        os._exit(1)
+
+    lifespans = Lifespans(give_up)
+    stops.callback(lifespans.stop)
+    while not isinstance(message := next(inbox), Stop):
+        if isinstance(message, RecordBurial | CallHooks):
+            if isinstance(message, RecordBurial):
+                errors = burial.record(message.queue, message.item)
+            else:
+                errors = burial.notify(message.queue, message.item, lifespans, message.crashed)
+            channel.send(HooksDone([exception_text.of_start(error) for error in errors]))
+            continue
+        if isinstance(message, Announce):
+            channel.send(HooksDone(announce(message.moment)))
+            continue
+        assert isinstance(message, Serve)
+        try:
+            if not started:
+                stops.enter_context(around_serving(message.queues))
+            _start_lifespans(lifespans)
+        except BaseException as error:  # noqa: BLE001 - a start may raise anything, CancelledError too
+            channel.send(StartFailed(exception_text.of_start(error)))
+            break
+        reasons, assignments = {}, registry.assignments()
+        for name in message.queues:
+            if name in started:
+                continue
+            log.starting = name
+            try:
+                its = _start(assignments[name], message.threads)
+                refuse_gevent()  # its start may have replaced Python's threads
+                started[name] = its
+                stops.callback(_stop, *its)
+            except PostroomError as error:
+                reasons[name] = str(error)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - a start may raise anything
+                reasons[name] = exception_text.of_start(error)
+        log.starting = ""
+        if not reasons:
+            return [started[name] for name in message.queues], message.threads
+        channel.send(Unable(reasons))
+        if not started:
+            break
+    return [], None
+
+
+def _start_lifespans(lifespans: Lifespans) -> None:
+    """Starts the lifespans, and warns if one of them names a database whose outbox no relay can find."""
+    was_relayed = not current().registry.lifespans or _needs_relay()
+    lifespans.start()
+    if not was_relayed and _needs_relay():
+        logging.getLogger("postroom").warning(
+            "a lifespan creates the application's engine, so `postroom relay` cannot find its outbox, where events "
+            "stay if a process is killed after its commit: create the engine and call bind() when the application "
+            'is imported, or add outbox="shop.database:connect" to your call of configure(), for a function that '
+            "opens a connection"
+        )
+
+
+def _needs_relay() -> bool:
+    if current().database is None and settings().outbox is None:
+        return False
+    from postroom.core.relay.sources import sources  # most executors do not need it
+
+    return any(source.used for source in sources())
+
+
+def _start(assignment: Assignment, threads: int | None) -> Started:
+    """Starts a worker. A class with ``__init__``, ``start`` or ``stop`` may use objects that are bound to one
+    thread. So it gets a thread of its own, unless it is async or all workers run on the main thread."""
+    target = assignment.target
+    has_hooks = isinstance(target, type) and any(
+        getattr(target, hook) not in (getattr(Worker, hook), getattr(BatchWorker, hook))
+        for hook in ("__init__", "start", "stop")
+    )
+    if threads == 1 or not has_hooks or assignment.kind.is_async:
+        return QueueRunner(assignment), None
+    thread = OwnThread(f"postroom-{assignment.queue.name}")
+    return thread.call(partial(QueueRunner, assignment)), thread
+
+
+def _stop(runner: QueueRunner, thread: OwnThread | None) -> None:
+    if thread is None:
+        runner.stop()
+    else:
+        thread.call(runner.stop)

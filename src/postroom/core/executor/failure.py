@@ -1,0 +1,74 @@
+"""Converts a worker's exception into the outcome that is sent to the consumer."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from postroom.base.policy.verdict import FailureKind
+from postroom.core.queues import exception_text
+from postroom.core.queues.retry_rule import RetryRule, rule_for
+from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
+
+from .main_thread import needs_main_thread
+from .protocol import Failed
+
+
+class Undecodable(Exception):
+    """The body is not a valid payload. ``kind`` is NEWER if only newer code can read it, or else UNDECODABLE."""
+
+    def __init__(self, reason: str, kind: FailureKind) -> None:
+        super().__init__(reason)
+        self.kind = kind
+
+
+class Expired(Exception):
+    """The event's deadline passed before it started. For a request, its caller has stopped waiting."""
+
+
+class Recalled(Exception):
+    """The consumer has asked for the event back just before it started."""
+
+
+_KINDS: Final = {
+    Expired: FailureKind.EXPIRED,
+    Retry: FailureKind.RETRY,
+    Bury: FailureKind.BURY,
+    EventCancelled: FailureKind.CANCELLED,
+    NeedsNewerCode: FailureKind.NEWER,
+    Republished: FailureKind.REPUBLISHED,
+    Drop: FailureKind.DROP,
+}
+
+
+def failure(
+    queue: str,
+    place: int,
+    error: BaseException,
+    seconds: float,
+    rules: Mapping[type[Exception], RetryRule],
+    checkpointed: bool,
+) -> Failed:
+    """Returns the outcome of an attempt that raised ``error`` after ``seconds``. Never raises, although reading an
+    exception runs the application's code."""
+    try:
+        signals = (kind for signal, kind in _KINDS.items() if isinstance(error, signal))
+        kind = error.kind if isinstance(error, Undecodable) else next(signals, FailureKind.FAILED)
+        text = exception_text.sentence(error) if kind is FailureKind.FAILED else exception_text.text(error)
+        rule, after = rule_for(error, rules), 0.0
+        if isinstance(error, Retry):
+            rule = RetryRule(error.max_attempts)
+            after = Retry(after=error.after).after  # checked again: it may have been changed
+        elif rule.drop and kind is FailureKind.FAILED:
+            kind = FailureKind.DROP
+        traced = (
+            kind in (FailureKind.FAILED, FailureKind.BURY, FailureKind.CANCELLED)
+            or (kind is FailureKind.RETRY and rule.max_attempts is not None)
+            or (kind is FailureKind.REPUBLISHED and error.__cause__ is not None)
+        )
+        trace = exception_text.of_worker(error) if traced else ""
+        overrides = rule.max_attempts, rule.backoff
+        failed = Failed(kind, text, trace, after, seconds, *overrides, checkpointed, queue=queue, places=[place])
+        failed.needs_main_thread = kind is FailureKind.FAILED and needs_main_thread(error)
+        return failed
+    except BaseException as broken:  # noqa: BLE001 - see above
+        text = f"{type(error).__name__}: (it cannot be shown: reading it raised {type(broken).__name__})"
+        return Failed(FailureKind.FAILED, text, "", 0.0, seconds, queue=queue, places=[place])

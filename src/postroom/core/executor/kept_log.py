@@ -1,0 +1,83 @@
+"""Collects the log lines of the attempts of queues with ``keep_details``, for the history."""
+
+import logging
+import traceback
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from postroom.core.history.attempt import LogLine, storable
+from postroom.core.runtime.attempt import running
+
+MAX_LINES: Final = 100  # of one attempt
+MAX_CHARACTERS: Final = 16_000  # of one attempt
+MAX_LINE_LENGTH: Final = 4000
+MAX_EVENTS: Final = 100  # of a batch that get its lines
+
+Listener = Callable[[str, LogLine], None]
+"""Receives an event's id and a line. It must not block."""
+
+_listeners: dict[str, Listener] = {}
+_accepted: ContextVar[list[logging.LogRecord] | None] = ContextVar("postroom_accepted", default=None)
+"""The record that is being logged, once for each handler that has accepted it."""
+
+
+def listen(queue: str, listener: Listener) -> None:
+    """Passes each line that the queue's worker logs to ``listener``, as the filters of its logger and handlers have
+    left it, because they may redact it."""
+    if not _listeners:
+        _wrap_logging()
+    _listeners[queue] = listener
+
+
+def _wrap_logging() -> None:
+    """Wraps two methods of ``logging``. A handler of our own would miss the loggers that do not propagate and the
+    filters of other handlers, and would turn ``basicConfig`` off."""
+    call_handlers, handle = logging.Logger.callHandlers, logging.Handler.handle
+
+    def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
+        accepted: list[logging.LogRecord] = []
+        token = _accepted.set(accepted)
+        try:
+            call_handlers(self, record)
+        finally:
+            _accepted.reset(token)
+        if accepted or not self.hasHandlers():
+            # Since Python 3.12, a filter may return a changed copy.
+            _keep(next((each for each in accepted if each is not record), record))
+
+    def handle_and_note(self: logging.Handler, record: logging.LogRecord) -> Any:
+        result: object = handle(self, record)
+        if result and (accepted := _accepted.get()) is not None:
+            accepted.append(result if isinstance(result, logging.LogRecord) else record)
+        return result
+
+    logging.Logger.callHandlers = call_handlers_and_keep  # type: ignore[method-assign]
+    logging.Handler.handle = handle_and_note  # type: ignore[method-assign]
+
+
+def _keep(record: logging.LogRecord) -> None:
+    attempt = running.get()
+    if attempt is None or attempt.queue not in _listeners or attempt.log_lines > MAX_LINES or record.levelno is None:
+        return
+    attempt.log_lines += 1
+    if attempt.log_lines > MAX_LINES or attempt.log_characters >= MAX_CHARACTERS:
+        attempt.log_lines = MAX_LINES + 1
+        line = LogLine(record.created, "WARNING", "[further lines are not kept]")
+    else:
+        line = LogLine(record.created, record.levelname, storable(_text(record)[:MAX_LINE_LENGTH]))
+        attempt.log_characters += len(line.text)
+    for event in attempt.events[:MAX_EVENTS]:
+        _listeners[attempt.queue](event.id, line)
+
+
+def _text(record: logging.LogRecord) -> str:
+    try:
+        text = record.getMessage()
+    except Exception as error:  # noqa: BLE001 - an argument's __str__ may raise anything
+        text = f"[a line whose arguments do not fit: {type(error).__name__}]"
+    if record.exc_text:
+        text += "\n" + record.exc_text
+    elif record.exc_info and record.exc_info[1] is not None:
+        text += "\n" + "".join(traceback.format_exception(record.exc_info[1]))
+    return text.rstrip("\n")

@@ -1,0 +1,491 @@
+"""All that consumer and executor share: the messages on their socket, signals, and the scoreboard in memory.
+
+A message is MessagePack behind a four-byte length. *Down* is to the executor, *up* is to the consumer.
+"""
+
+import mmap
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+from msgspec import Struct, structs
+
+from postroom.base.policy.verdict import FailedAttempt
+from postroom.base.settings import HistoryOptions
+from postroom.base.text.log_lines import LogStyle
+from postroom.base.url import masked
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message
+from postroom.core.history.attempt import LogLine
+from postroom.core.queues.assign import Options, WorkerKind
+from postroom.core.queues.queue import Throttle
+from postroom.core.queues.schedule_times import Schedule
+from postroom.core.runtime.database import ConnectionPool
+from postroom.core.runtime.extension import ConsumerMoment, Prefork
+
+SOFT_LIMIT = signal.SIGURG
+"""The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
+workers use that and reset it to its default action, which ends the process. SIGURG is ignored by default."""
+
+STACKS = signal.SIGUSR1
+"""The signal that makes an executor write all stacks to stderr, even from within C. It reads them without the GIL,
+which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
+
+
+PROTOCOL = 12
+"""The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
+consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
+and ``StartFailed``."""
+
+
+class Start(Struct, tag=1, array_like=True):
+    """Down, first: the application to import, the settings from the consumer's flags, and the format of its log. A
+    consumer that sends no ``protocol`` has version 1. With ``forks``, the consumer may ask for a ``Fork``.
+    ``queues`` are those that the command names, if it names any."""
+
+    app: str
+    flags: dict[str, str]
+    path: list[str]
+    foreground: bool
+    log: LogStyle = LogStyle()
+    protocol: int = 1
+    forks: bool = False
+    queues: list[str] = []
+
+    def __repr__(self) -> str:
+        return masked(super().__repr__())
+
+
+class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
+    """The options of a queue and its worker, as the consumer needs them. If jobs share the queue, ``jobs`` has the
+    version of each."""
+
+    name: str
+    kind: WorkerKind
+    max_attempts: int
+    backoff: float
+    max_crashes: int
+    max_bytes: int
+    ordered: bool = False
+    schedule: Schedule | None = None
+    throttle: Throttle | None = None
+    companions: tuple[str, ...] = ()
+    prefork: Prefork | None = None
+    search_by: tuple[str, ...] = ()
+    keep_details: bool = False
+    jobs: dict[str, int] | None = None
+
+
+class Declared(Struct, tag=2, array_like=True):
+    """Up: what the application declares. ``queues`` have a worker, and ``project`` lists the application's packages.
+
+    A built-in extension must record a new dead letter if its queue is in ``on_buried``, or if it has one of
+    ``on_buried_headers``. With ``has_burial_listeners``, the application wants to know of every dead letter, and with
+    ``on_crash`` an extension wants to know of those that have killed their executor. ``fork_obstacle`` says why the
+    process cannot be forked safely, and ``broker_warning`` why ``broker`` may be the wrong one. With
+    ``announces``, an extension wants every ``Announce``."""
+
+    queues: list[QueueDeclaration]
+    broker: str
+    secrets: str | None
+    without_worker: list[str] = []
+    on_buried: list[str] = []
+    on_crash: bool = False
+    alerts: str | None = None
+    project: list[str] = []
+    on_buried_headers: list[str] = []
+    fork_obstacle: str = ""
+    broker_warning: str = ""
+    announces: bool = False
+    release: str = ""
+    history: HistoryOptions = HistoryOptions()
+    has_burial_listeners: bool = False
+
+    def __repr__(self) -> str:
+        return masked(Struct.__repr__(structs.replace(self, alerts="***")))
+
+
+class StartFailed(Struct, tag=3, array_like=True):
+    """Up: the application cannot be imported. The text says why. ``outdated``: Postroom has been updated, so this
+    consumer will get no further executors."""
+
+    reason: str
+    outdated: bool = False
+
+
+class Unable(Struct, tag=13, array_like=True):
+    """Up, after Serve: the workers of these queues cannot start, and why. If the other queues' workers have started,
+    the executor waits for a Serve that names only those."""
+
+    reasons: dict[str, str]
+
+
+class Serve(Struct, tag=4, array_like=True):
+    """Down: the queues that this executor serves, and the most threads that their synchronous workers share."""
+
+    queues: list[str]
+    threads: int | None
+
+
+class Fork(Struct, tag=19, array_like=True):
+    """Down, between Declared and Serve: make a copy of this process. The message carries the descriptors of the
+    copy's socket and scoreboard. A copy that is no ``template`` goes on by sending Declared."""
+
+    template: bool
+
+
+class Forked(Struct, tag=20, array_like=True):
+    """Up, as the first message of a copy."""
+
+    pid: int
+
+
+class Ready(Struct, tag=5, array_like=True):
+    """Up: the workers have started, and events may come. ``pools`` are those of the application's database."""
+
+    pools: list[ConnectionPool] = []
+
+
+class Item(Message, array_like=True, gc=False):
+    """An event that is sent to the executor. Both sides identify it by ``place``, its index on the scoreboard."""
+
+    place: int
+
+
+class RecordBurial(Struct, tag=27, array_like=True):
+    """Down, to an executor that serves no queues: call the built-in extensions' ``on_buried`` for this event. It
+    answers HooksDone."""
+
+    queue: str
+    item: Item
+
+
+class CallHooks(Struct, tag=14, array_like=True):
+    """Down, to an executor that serves no queues: call the application's ``on_buried`` for this event, and every
+    ``on_crash`` if it ``crashed`` its executor. It answers HooksDone."""
+
+    queue: str
+    item: Item
+    crashed: bool
+
+
+class Announce(Struct, tag=21, array_like=True):
+    """Down, to an executor that serves no queues: call the extensions' ``on_consumer``. It answers HooksDone."""
+
+    moment: ConsumerMoment
+
+
+class HooksDone(Struct, tag=15, array_like=True):
+    """Up: the hooks have run. ``errors``: the tracebacks of those that raised."""
+
+    errors: list[str]
+
+
+class Work(Struct, tag=6, array_like=True):
+    """Down: events of one queue, and how many of its events may run at a time from now on. For a batch worker they
+    are one batch."""
+
+    queue: str
+    items: list[Item]
+    slots: int
+
+
+class Done(Struct, tag=7, array_like=True):
+    """Up: these events are consumed, in ``seconds`` altogether. ``memory`` is the executor's peak in bytes, or 0 if
+    none of its queues has ``recycle_memory``. A request is reported alone, with its ``reply`` as JSON."""
+
+    queue: str
+    places: list[int]
+    seconds: float
+    memory: int
+    reply: bytes | None = None
+
+
+class Failed(FailedAttempt, tag=8, array_like=True, kw_only=True):
+    """Up: the one event in ``places`` was not consumed. ``needs_main_thread`` means that Python or a library raised
+    the error because the worker was not on the main thread. ``memory`` is as in ``Done``."""
+
+    queue: str
+    places: list[int]
+    needs_main_thread: bool = False
+    memory: int = 0
+
+
+class Stop(Struct, tag=9, array_like=True):
+    """Down: start no more events, finish the running ones, and exit."""
+
+
+class GaveBack(Struct, tag=10, array_like=True):
+    """The executor's answer to ``Stop`` or ``Recall``: it has not started these events and will not run them."""
+
+    places: list[int]
+
+
+class Recall(Struct, tag=11, array_like=True):
+    """Down: give back the events of this queue that have not started."""
+
+    queue: str
+
+
+class GetStacks(Struct, tag=16, array_like=True):
+    """Down: send the stack traces of the running workers. With ``dump``, also write those of all threads to stderr.
+    An executor that holds the GIL in C does not answer."""
+
+    dump: bool = False
+
+
+class Interrupted(Struct, tag=25, array_like=True):
+    """Down, with each signal ``SOFT_LIMIT``, whose handler cannot run while the main thread waits in C."""
+
+
+class Stacks(Struct, tag=17, array_like=True):
+    """Up, after GetStacks: the stacks of the workers that run, by the places of their events."""
+
+    stacks: dict[int, str]
+
+
+class Progressed(Struct, tag=18, array_like=True):
+    """Up: progress reports, each with its event's queue and id. A report may arrive after the event's outcome."""
+
+    events: list[tuple[str, str, Progress]]
+
+
+class Logged(Struct, tag=22, array_like=True):
+    """Up: log lines for the history, each with its event's id. They arrive before the event's outcome."""
+
+    queue: str
+    lines: list[tuple[str, LogLine]]
+
+
+class DrainOutboxes(Struct, tag=23, array_like=True):
+    """Down, to an executor that is ready: publish the outboxes' rows for these queues. It answers OutboxesDrained."""
+
+    queues: list[str]
+
+
+class OutboxesDrained(Struct, tag=24, array_like=True):
+    """Up: the broker has all of these rows, unless there is a ``problem``."""
+
+    problem: str
+
+
+READ_AT_ONCE = 1 << 16
+"""Bytes to read from the socket. From 128 KiB on, malloc would map fresh memory for each read."""
+
+Down = (
+    Start
+    | Serve
+    | Work
+    | Stop
+    | Recall
+    | RecordBurial
+    | CallHooks
+    | GetStacks
+    | Fork
+    | Announce
+    | DrainOutboxes
+    | Interrupted
+)
+Up = (
+    Declared
+    | StartFailed
+    | Unable
+    | Ready
+    | Done
+    | Failed
+    | GaveBack
+    | HooksDone
+    | Stacks
+    | Progressed
+    | Forked
+    | Logged
+    | OutboxesDrained
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def frame(message: Down | Up) -> bytes:
+    """Encodes a message for the socket, with its length prefix."""
+    body = _encode(message)
+    return len(body).to_bytes(4, "little") + body
+
+
+class Frames:
+    """Decodes the bytes from a socket into messages. ``kind`` is ``Down`` or ``Up``."""
+
+    def __init__(self, kind: Any) -> None:
+        self._buffer = bytearray()
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+
+    def feed(self, data: bytes) -> list[Any]:
+        """Buffers received bytes, and returns the messages that they complete."""
+        buffer = self._buffer
+        buffer += data
+        messages = []
+        start = 0
+        while len(buffer) - start >= 4:
+            end = start + 4 + int.from_bytes(buffer[start : start + 4], "little")
+            if len(buffer) < end:
+                break
+            messages.append(self._decode(memoryview(buffer)[start + 4 : end].tobytes()))
+            start = end
+        del buffer[:start]
+        return messages
+
+
+def sender(sock: socket.socket) -> Callable[..., None]:
+    """Returns a thread-safe function that sends messages to the consumer, and blocks if the consumer reads slowly.
+    It exits the process if the consumer is gone, or if it is called in a child that the application has forked."""
+    lock, pid = threading.Lock(), os.getpid()
+
+    def send(*messages: Up) -> None:
+        if os.getpid() != pid:
+            os._exit(0)
+        data = b"".join(map(frame, messages))
+        with lock:
+            try:
+                sock.sendall(data)
+            except OSError:  # the consumer is gone, or the application has closed our socket
+                os._exit(1)
+
+    return send
+
+
+# The scoreboard
+
+PLACES = 1 << 15
+"""How many events have a place on the scoreboard. Place 0 stands for no event."""
+
+SLOTS = 1 << 16
+"""More than an executor can use: it adds a slot only for a thread, or for an async event that finds none free."""
+
+CANCELLED = -1.0
+"""On the scoreboard, in the place of a time limit: the event is interrupted because it was cancelled."""
+
+SENT, RUNNING, FINISHED = 0, 1, 2
+"""An event's states: sent to the executor, and not started; being consumed; consumed."""
+
+
+class Scoreboard:
+    """Memory that consumer and executor share: the event in each slot, and the state of each event.
+
+    The executor writes an event's state before and after consuming it. If the executor dies, the consumer reads here
+    exactly which events were running, and which were consumed but not yet reported. It also reads how long each slot
+    has been busy, because all processes of a machine share the monotonic clock.
+
+    ``states`` and ``recalled`` are indexed by an event's place. The consumer sets ``recalled`` and then reads the
+    state, and the executor sets the state and then reads ``recalled``. So an event that the consumer has seen as
+    unstarted never starts.
+
+    A slot has seven numbers of 8 bytes: the place of its event (the first of a batch), and the event's start time; a
+    time limit that the executor has set for the event; and the reason why the consumer interrupts the event. Each of
+    the last two is followed by the start time for which it holds. The seventh is the margin from the executor's
+    limit to the hard one, or negative for the usual margin. After the last slot come the time at which the
+    event loop's next timer is due, and the number of slots.
+    """
+
+    def __init__(self, fd: int, slots: int = SLOTS) -> None:
+        self.fd = fd
+        states = 56 * slots + 16
+        size = states + 2 * PLACES
+        if os.fstat(fd).st_size < size:
+            os.ftruncate(fd, size)
+        self._memory = mmap.mmap(fd, size)
+        self._lock = threading.Lock()
+        with memoryview(self._memory) as memory:
+            self.states = memory[states : states + PLACES]
+            self.recalled = memory[states + PLACES :]
+            self._places = memory[:states].cast("Q")
+            self._times = memory[:states].cast("d")
+
+    def close(self) -> None:
+        for view in (self.states, self.recalled, self._places, self._times):
+            view.release()
+        self._memory.close()
+        os.close(self.fd)
+
+    @property
+    def slots(self) -> int:
+        """How many slots the executor has added."""
+        return self._places[-1]
+
+    @property
+    def loop_due(self) -> float:
+        """The monotonic time at which the event loop should next write this value, while it runs events."""
+        return self._times[-2]
+
+    @loop_due.setter
+    def loop_due(self, moment: float) -> None:
+        self._times[-2] = moment
+
+    def add_slot(self) -> int:
+        """Returns the number of a new slot."""
+        with self._lock:
+            self._places[-1] += 1
+            return self._places[-1] - 1
+
+    def mark_all(self, places: Iterable[int], state: int) -> None:
+        states = self.states
+        for place in places:
+            states[place] = state
+
+    def occupy(self, slot: int, place: int) -> float:
+        """Marks the event as running in this slot. Returns its start time, in monotonic seconds."""
+        self.states[place] = RUNNING
+        now = time.monotonic()
+        # In this order: the consumer may read in between, and must never find an event with a time before it.
+        self._times[7 * slot + 1] = now
+        self._places[7 * slot] = place
+        return now
+
+    def restart(self, slot: int, limit: float | None, margin: float | None = None) -> None:
+        """Starts the time of the slot's event again. ``limit`` replaces its usual time limit, and ``margin`` the
+        seconds from there to its hard limit."""
+        now = time.monotonic()
+        if limit is not None:
+            self._times[7 * slot + 6] = -1.0 if margin is None else margin
+            self._times[7 * slot + 2], self._times[7 * slot + 3] = limit, now
+        self._times[7 * slot + 1] = now
+
+    def limit(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the time limit of the event that started in this slot at the time ``since``."""
+        return self._times[7 * slot + 2] if self._times[7 * slot + 3] == since else usual
+
+    def margin(self, slot: int, since: float, usual: float | None) -> float | None:
+        """Returns the seconds from that time limit to the hard one."""
+        margin = self._times[7 * slot + 6]
+        return margin if self._times[7 * slot + 3] == since and margin >= 0 else usual
+
+    def vacate(self, slot: int) -> None:
+        """Marks the slot as idle. The start time stays, for a consumer that has just read the place."""
+        self._places[7 * slot] = 0
+
+    def occupant(self, slot: int) -> tuple[int, float]:
+        """Returns the place of the slot's event, or 0 if it is idle, and its start time in monotonic seconds."""
+        return self._places[7 * slot], self._times[7 * slot + 1]
+
+    def interrupt(self, slot: int, since: float, reason: float) -> None:
+        """Requests the interruption of the event that started in this slot at the time ``since``. ``reason`` is the
+        time limit that it has exceeded, or ``CANCELLED``."""
+        self._times[7 * slot + 4], self._times[7 * slot + 5] = reason, since
+
+    def interruption(self, slot: int, since: float) -> float | None:
+        """Returns the reason for interrupting the event that started in this slot at the time ``since``, if any."""
+        return self._times[7 * slot + 4] if self._times[7 * slot + 5] == since else None
+
+
+def new_scoreboard_file() -> int:
+    """Returns a file descriptor of anonymous memory, which is freed when the last process has closed it."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("postroom-scoreboard")
+    import tempfile  # only some systems need it
+
+    fd, path = tempfile.mkstemp(prefix="postroom-scoreboard-")
+    os.unlink(path)  # noqa: PTH108
+    return fd

@@ -1,0 +1,163 @@
+"""Sends the outcomes of events to the consumer."""
+
+import math
+import resource
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Final
+
+from postroom.base.policy import prefetch
+from postroom.core.history.attempt import LogLine
+
+from . import kept_log
+from .failure import Recalled
+from .protocol import FINISHED, Done, GaveBack, Item, Logged, Scoreboard, Up
+from .runner import QueueRunner
+
+MAX_BUFFERED: Final = 100  # events that are reported in one message
+SLOW_EVENT: Final = 0.005  # seconds of run time from which an event is reported with its own time
+MAX_BUFFERED_SECONDS: Final = prefetch.AHEAD_SECONDS / 2  # of run time, so that more events arrive in time
+FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
+
+
+class Report:
+    """Sends the outcomes of ``runner`` to the consumer. Successes are batched, and failures and replies are sent at
+    once. Any of the queue's threads may use it.
+
+    ``waiting`` receives an item when outcomes are buffered, and its reader must call ``flush_if_due`` soon.
+    With ``measures_memory``, messages include the peak memory of this process. ``errors`` collects the exceptions by
+    their event's place, because an outcome contains only their text.
+    """
+
+    def __init__(
+        self,
+        runner: QueueRunner,
+        scoreboard: Scoreboard,
+        send: Callable[..., None],
+        waiting: "SimpleQueue[None] | None" = None,
+        measures_memory: bool = False,
+        errors: dict[int, BaseException] | None = None,
+    ) -> None:
+        self.waiting = SimpleQueue() if waiting is None else waiting
+        self.measures_memory = measures_memory
+        self.errors = errors
+        self.runner = runner
+        self.scoreboard = scoreboard
+        self._send = self._send_now = send
+        self._lines: deque[tuple[str, LogLine]] = deque()
+        self._sending_lines = threading.Lock()
+        if runner.queue.keep_details:
+            kept_log.listen(runner.name, self._keep_line)
+            self._send = self._send_after_lines
+        # A success that the broker does not know of becomes a crash if the consumer is killed.
+        self._share = prefetch.PREFORK_SHARE if runner.is_prefork else 1.0
+        self._lock = threading.Lock()
+        self._places: list[int] = []
+        self._seconds = 0.0
+        self._unsent: list[Done] = []  # these precede ``_places``
+        self._buffered_seconds = 0.0  # of both
+        self._due = math.inf  # when they must be sent
+
+    def settle(
+        self, item: Item, error: BaseException | None, reply: bytes | None, started: float, idle: bool
+    ) -> None:
+        """Reports the outcome of one event: its ``error``, its ``reply``, or plain success."""
+        seconds, place = time.monotonic() - started, item.place
+        if error is not None:
+            if isinstance(error, Recalled):
+                self._send(GaveBack([place]))
+                return
+            if self.errors is not None:
+                self.errors[place] = error
+            failed = self.runner.failed(item, error, seconds)
+            failed.memory = self._memory()
+            with self._lock:
+                self._flush()
+                self._send(failed)
+        elif reply is not None:
+            with self._lock:
+                self._flush()
+                self._send(self._outcome([place], seconds, reply))
+        else:
+            self.scoreboard.states[place] = FINISHED
+            self.done([place], seconds, idle)
+
+    def done(self, places: list[int], seconds: float, idle: bool) -> None:
+        """Reports successes that are already marked on the scoreboard. They are buffered unless no other event waits
+        (``idle``), because the broker acknowledges several events at the cost of one."""
+        with self._lock:
+            if seconds >= SLOW_EVENT:  # alone, so that the log can say how long it took
+                self._close_group()
+                self._unsent.append(self._outcome(places, seconds))
+            else:
+                self._places += places
+                self._seconds += seconds
+            self._buffered_seconds += seconds
+            if (
+                idle
+                or self._buffered_seconds >= MAX_BUFFERED_SECONDS * self._share
+                or len(self._places) >= MAX_BUFFERED
+            ):
+                self._flush()
+            elif self._due == math.inf:
+                self._due = time.monotonic() + FLUSH_INTERVAL
+                if self.waiting.empty():
+                    self.waiting.put(None)
+
+    def flush(self) -> None:
+        self.flush_if_due(math.inf)
+
+    def flush_if_due(self, now: float) -> float:
+        """Sends the log lines, and the outcomes if they have been buffered for ``FLUSH_INTERVAL``. Returns when the
+        remaining outcomes are due, or infinity. A busy worker sends them before that, and each further message would
+        cost the consumer a round trip to the broker."""
+        with self._lock:
+            if self._due <= now:
+                self._flush()
+            due = self._due
+        if self._lines:
+            self._send_after_lines()
+        return due
+
+    def _keep_line(self, event_id: str, line: LogLine) -> None:
+        """Buffers a log line. It takes no lock, because a time limit may raise here."""
+        self._lines.append((event_id, line))
+        if self.waiting.empty():
+            self.waiting.put(None)
+
+    def _send_after_lines(self, *messages: Up) -> None:
+        with self._sending_lines:
+            lines = [self._lines.popleft() for _ in range(len(self._lines))]
+            self._send_now(*([Logged(self.runner.name, lines)] if lines else []), *messages)
+
+    def _flush(self) -> None:
+        self._close_group()
+        self._due = math.inf
+        if self._unsent:
+            unsent, self._unsent, self._buffered_seconds = self._unsent, [], 0.0
+            self._send(*unsent)
+
+    def _close_group(self) -> None:
+        if self._places:
+            self._unsent.append(self._outcome(self._places, self._seconds))
+            self._places, self._seconds = [], 0.0
+
+    def _outcome(self, places: list[int], seconds: float, reply: bytes | None = None) -> Done:
+        return Done(self.runner.name, places, seconds, self._memory(), reply)
+
+    def _memory(self) -> int:
+        return peak() if self.measures_memory else 0
+
+
+def peak() -> int:
+    """Returns the peak resident memory of this process, in bytes."""
+    try:
+        # getrusage would also count the time before exec, when this process was a copy of its parent.
+        with Path("/proc/self/status").open("rb") as status:
+            return next(1024 * int(line.split()[1]) for line in status if line.startswith(b"VmHWM:"))
+    except (OSError, StopIteration):  # macOS has no /proc, and counts from exec, in bytes
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -1,0 +1,293 @@
+"""Starts a queue's worker, composes its extensions, and decodes its events."""
+
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Container
+from contextlib import AbstractContextManager
+from contextvars import copy_context
+from functools import partial
+from threading import Event
+from typing import Any, NoReturn
+
+from postroom.base.policy.verdict import FailureKind, why_newer
+from postroom.base.text.printable import safe_record
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.event import event_of
+from postroom.base.wire.message import Headers
+from postroom.base.wire.reply import encoded
+from postroom.core.queues.assign import Assignment, WorkerKind
+from postroom.core.queues.class_attributes import name_instance
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.attempt import Attempt, running
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.runtime import current
+from postroom.core.runtime.worker_loop import current_loop
+from postroom.errors import Unsupported
+
+from .failure import Expired, Undecodable, failure
+from .protocol import Failed, Item
+
+
+class QueueRunner:
+    """A queue's worker, wrapped in the extensions that apply to it. ``handler`` runs an attempt, and is a coroutine
+    function if the worker is async. ``around_delivery`` creates the context managers that surround each delivery.
+
+    Each event begins with a copy of ``context``. It has the context variables that imports and the worker's ``start``
+    have set, so what one event sets never reaches the next."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        clock: Callable[[], float] | None = None,
+        to_sync: Callable[[Any], Any] | None = None,
+    ) -> None:
+        """Starts the worker. Raises what its start raises, and PostroomError if an extension cannot work. ``clock``
+        replaces that of the runtime. ``to_sync`` converts an async worker, which then runs as a synchronous one."""
+        self.queue = assignment.queue
+        self.name = name = assignment.queue.name
+        self.options = assignment.options
+        self.kind = assignment.kind
+        self._starts_on_loop = self.kind.is_async
+        self.clock = clock or current().clock
+        self.stopping = Event()
+        """Set when the process waits for the running events so that it can exit."""
+        self.is_stopping = self.stopping.is_set
+        self._assignment = assignment
+        self._worker: Any = None
+        consume: Callable[[Any], Any] = assignment.target
+        self.context = copy_context()
+        if inspect.isclass(assignment.target):
+            self._worker = self._set_up(assignment.target)
+            name_instance(self._worker, name)
+            consume = self._worker.consume_batch if self.kind.is_batch else self._worker.consume
+            self._set_up(self._worker.start)
+        if to_sync is not None and self.kind.is_async:
+            consume, self.kind = to_sync(consume), WorkerKind.BATCH if self.kind.is_batch else WorkerKind.FUNCTION
+        self._extensions, self._wanted = current().extensions, assignment.extensions
+        # This is the innermost handler: a child that the worker forks must not end the transaction around it.
+        self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)
+        self.is_prefork = any(each.prefork(name) for each in self._select(Extension.prefork))
+        self._version = -1
+        try:
+            for extension in reversed(self._select(Extension.wrap)):
+                if extension not in self._extensions.select(Extension.wrap):  # it applies only to this worker
+                    self._inner = extension.wrap(name, self._inner)
+            self.compose()
+        except BaseException:
+            self.stop()
+            raise
+        self.maintenance = [partial(each.maintain, name) for each in self._select(Extension.maintain)]
+        """The functions to call about once a second, on a thread that runs no worker."""
+
+    def compose(self) -> None:
+        """Wraps the worker in the extensions for all queues, unless they are unchanged. Call it before each delivery,
+        because a worker may register middleware, or import Sentry's SDK, while it runs."""
+        version = self._extensions.version()
+        if version == self._version:
+            return
+        handler = self._inner
+        for extension in reversed(self._extensions.select(Extension.wrap)):
+            handler = extension.wrap(self.name, handler)
+        surrounding = self._select(Extension.around_delivery)
+        self.around_delivery = [partial(each.around_delivery, self.name) for each in surrounding]
+        self.has_database = current().database is not None
+        self.handler, self._admitting, self._version = handler, self._select(Extension.admit), version
+
+    def run(self, item: Item, restart_time_limit: Callable[..., None]) -> bytes | None:
+        """Consumes one event. Returns the reply if it is a request. Raises what ``open`` and the worker raise."""
+        payload = self.open(item)
+        events = (event_of(self.name, item),)
+        attempt = Attempt(self.name, (item,), events, payload, self.clock, restart_time_limit, self.is_stopping)
+        running.set(attempt)
+        returned = self.handler(attempt)
+        return self.deliver_result(attempt, returned) if item.headers and h.awaits_result(item.headers) else None
+
+    def call(self, attempt: Attempt) -> Any:
+        """Makes this the running attempt of the current context, and calls the handler."""
+        running.set(attempt)
+        return self.handler(attempt)
+
+    def deliver_result(self, attempt: Attempt, returned: Any) -> bytes | None:
+        """Passes an awaited result to the extensions. Returns the reply if the event is a request."""
+        if attempt.result_deferred:
+            return None
+        headers = attempt.messages[0].headers
+        for extension in self._select(Extension.on_result, headers):
+            extension.on_result(attempt, returned)
+        return encoded(returned) if h.REPLY_TO in headers else None
+
+    def failed(self, item: Item, error: BaseException, seconds: float) -> Failed:
+        """Returns the outcome of an event that has raised ``error``, after the extensions have seen it."""
+        attempt = running.get()
+        own = attempt if attempt is not None and attempt.messages[0] is item else None
+        its = self._assignment.for_event(item.headers)
+        failed = failure(self.name, item.place, error, seconds, its.retry_rules, bool(own and own.checkpointed))
+        if own is not None and failed.kind is FailureKind.FAILED:
+            failed.max_attempts = failed.max_attempts or own.max_attempts
+        if its.queue.job and failed.kind is FailureKind.FAILED:
+            failed.max_attempts = failed.max_attempts or its.queue.max_attempts
+            failed.backoff = its.queue.backoff if failed.backoff is None else failed.backoff
+        for extension in self._select(Extension.on_failure, item.headers):
+            extension.on_failure(self.name, item, error, failed)
+        return failed
+
+    def open(self, item: Item) -> Any:
+        """Returns the payload of an event that may run. Raises Expired, Unsupported, Undecodable, and whatever an
+        extension's ``admit`` or the application's own decoding raises."""
+        headers, admitting = item.headers, self._admitting
+        if headers:
+            self._check(item)
+            if not self._extensions.headers.isdisjoint(headers):
+                admitting = self._select(Extension.admit, headers)
+        for extension in admitting:
+            extension.admit(self.name, item)
+        return self.decode(item.body, headers)
+
+    def _select(self, hook: Callable[..., Any], headers: Container[str | None] = ()) -> list[Extension]:
+        return self._extensions.select(hook, self._wanted, headers)
+
+    def _check(self, item: Item) -> None:
+        headers = item.headers
+        deadline = h.moment(headers, h.DEADLINE)
+        if (
+            deadline is not None
+            and (late := self.clock() - deadline) >= 0
+            and not any(each.has_begun(self.name, item) for each in self._select(Extension.has_begun))
+        ):
+            raise Expired(
+                f"nobody has waited for its reply for {late:.1f} s"
+                if h.REPLY_TO in headers
+                else f"it expired {late:.1f} s ago"
+            )
+        if h.awaits_result(headers) and self.kind.is_batch:
+            raise Unsupported(
+                f"queue {self.name!r} has a batch worker, which returns no results for requests or steps; "
+                "publish to it instead"
+            )
+
+    def decode(self, body: bytes, headers: Headers) -> Any:
+        """Returns the payload, upgraded if it has an older version. Raises Undecodable."""
+        version = max(1, h.number(headers, h.VERSION, 1)) if headers else 1
+        queue = self._queue_of_job(headers) if self._assignment.jobs else self.queue
+        if version > queue.version:
+            raise Undecodable(why_newer(headers, queue.version), FailureKind.NEWER)
+        try:
+            return _upgraded(queue, body, version) if version < queue.version else queue.codec.decode(body)
+        except BadBody as error:
+            raise Undecodable(str(error), FailureKind.UNDECODABLE) from error
+
+    def _queue_of_job(self, headers: Headers) -> Queue[Any]:
+        if not (name := h.name_of(headers)):
+            raise Undecodable(f"jobs share the queue, and it has no header {h.NAME}", FailureKind.UNDECODABLE)
+        if (job := self._assignment.jobs.get(name)) is None:
+            raise Undecodable(why_newer(headers, None), FailureKind.NEWER)
+        return job.queue
+
+    def stop(self) -> None:
+        if self._worker is not None:
+            self._set_up(self._worker.stop)
+
+    def _set_up(self, method: Callable[[], Any]) -> Any:
+        """Calls the constructor, ``start`` or ``stop`` of a worker class. That of an async one runs on the loop."""
+
+        def call() -> Any:
+            with around_start():
+                return method()
+
+        async def call_on_loop() -> Any:
+            with around_start():
+                returned = method()
+                return await returned if inspect.isawaitable(returned) else returned
+
+        return current_loop.get().call(call_on_loop, self.context) if self._starts_on_loop else self.context.run(call)
+
+
+def _upgraded(queue: Queue[Any], body: bytes, version: int) -> Any:
+    assert queue.upgrade is not None
+    data = parse(body)
+    try:
+        data = queue.upgrade(data, version)
+    except Exception as error:
+        raise BadBody(f"upgrade() from version {version} raised {type(error).__name__}: {error}") from error
+    return queue.codec.convert(data)
+
+
+def around_start() -> AbstractContextManager[object]:
+    """Enters what the extensions put around the start and the stop of a worker class or a lifespan."""
+    return entered([each.around_start for each in current().extensions.select(Extension.around_start)])
+
+
+_forks = 0
+"""How many forks lie between this process and the one that imported this module. Quicker than asking for the pid."""
+
+
+def _forked() -> None:
+    global _forks
+    _forks += 1
+
+
+os.register_at_fork(after_in_child=_forked)
+
+
+def _in_this_process(worker: Callable[[Any], Any]) -> Handler:
+    """Returns the handler for a worker, which may fork. If a child returns, it ends here, as a script does: with
+    status 0, with that of ``sys.exit``, or with a traceback and status 1. Transactions, connections and the event
+    belong to its parent."""
+    forks = _forks
+
+    def consume(attempt: Attempt) -> Any:
+        try:
+            returned = worker(attempt.payload)
+        finally:
+            if _forks != forks:
+                _end(sys.exception())
+        if returned is not None:
+            _refuse_what_never_ran(returned)
+        return returned
+
+    return consume
+
+
+def _in_this_process_async(worker: Callable[[Any], Any]) -> Handler:
+    forks = _forks
+
+    async def consume(attempt: Attempt) -> Any:
+        try:
+            return await worker(attempt.payload)
+        finally:
+            if _forks != forks:
+                _end(sys.exception())
+
+    return consume
+
+
+def _end(error: BaseException | None) -> NoReturn:
+    status = 1
+    try:
+        if error is None:
+            status = 0
+        elif not isinstance(error, SystemExit):
+            print(safe_record("".join(traceback.format_exception(error))), file=sys.stderr)
+        elif error.code is None or isinstance(error.code, int):
+            status = error.code or 0
+        else:
+            print(safe_record(str(error.code)), file=sys.stderr)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status & 0xFF)
+
+
+def _refuse_what_never_ran(returned: Any) -> None:
+    """Raises TypeError if the worker returned a coroutine or a generator, as an async function behind a decorator
+    does. It has not run, and its event would be lost."""
+    if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+        kind = "coroutine" if inspect.iscoroutine(returned) else type(returned).__name__
+        close = getattr(returned, "close", None)
+        if close is not None:
+            close()
+        raise TypeError(f"the worker returned a {kind}, so it has not run: assign the async function itself")

@@ -1,0 +1,170 @@
+"""Formats the log records of workers like the consumer's, with their queue and event. The application's own handlers
+take precedence."""
+
+import io
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, tzinfo
+from functools import lru_cache, wraps
+from pathlib import Path
+from typing import Any, Final
+
+from postroom.base.text.log_lines import Lines, LogStyle
+from postroom.core.queues import project
+from postroom.core.runtime.attempt import current_events
+
+Running = tuple[str, Sequence[str]]
+"""A queue, and the ids of its events that run together: one, or those of a batch."""
+
+_STANDARD_LIBRARY: Final = os.path.dirname(os.__file__)  # noqa: PTH120
+
+
+def log_to_stderr(style: LogStyle) -> "WorkerLog":
+    """Installs the handler. Call this before the application is imported, and ``WorkerLog.imported`` afterwards."""
+    log = WorkerLog(style)
+    logging.root.addHandler(log)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # what a worker prints is there when it happens, not 8 kB later
+        sys.stdout.reconfigure(line_buffering=True)
+    configure = logging.basicConfig
+
+    @wraps(configure)
+    def basic_config(**how: Any) -> None:
+        """Removes our handler first, because ``basicConfig`` does nothing if the root logger has one."""
+        log.withdraw()
+        configure(**how)
+
+    logging.basicConfig = basic_config
+    return log
+
+
+class WorkerLog(logging.StreamHandler[Any]):
+    """Writes the records that no handler of the application writes. Installed packages are logged from WARNING on,
+    unless the application has set a level.
+
+    ``running`` returns the events that this process is consuming. If there is only one, records from threads that a
+    worker has started are attributed to it. ``starting`` is the queue whose worker is starting.
+    """
+
+    def __init__(self, style: LogStyle) -> None:
+        super().__init__()
+        self.running: Callable[[], list[Running]] = list
+        self.starting = ""
+        self.writes_json = style.as_json
+        self._sets_level = False
+        self._own_packages = {"postroom"}
+        zone = os.environ.get("TZ", "").lstrip(":")  # as the consumer has it; Django's settings change that
+        self.setFormatter(
+            Lines(style, self._described, lambda seconds: datetime.fromtimestamp(seconds, _timezone(zone)))
+        )
+
+    def imported(self) -> None:
+        """Sets default levels and captures warnings, unless the application's import has configured logging."""
+        root = logging.root
+        if root.handlers != [self]:
+            return
+        _silence_default_of_django()
+        logging.captureWarnings(True)
+        if threading.excepthook is threading.__excepthook__:
+            threading.excepthook = _log_thread_exception
+        if root.level == logging.WARNING:
+            for logger in list(root.manager.loggerDict.values()):
+                if isinstance(logger, logging.Logger) and _writes(logger) and logger.level == logging.NOTSET:
+                    logger.setLevel(logger.getEffectiveLevel())  # not ours, which follows
+            self._own_packages |= project.of_workers()
+            self._sets_level = True
+            root.setLevel(logging.INFO)
+
+    def withdraw(self) -> None:
+        """Removes this handler and its level, because the application configures logging itself."""
+        logging.root.removeHandler(self)
+        if self._sets_level:
+            self._sets_level = False
+            logging.root.setLevel(logging.WARNING)
+
+    def filter(self, record: logging.LogRecord) -> Any:
+        """Drops records that the application's handlers write, and those of installed packages below WARNING."""
+        if _writes(logging.root, self):
+            return False
+        wanted = record.levelno >= logging.WARNING or not self._sets_level or not self._is_installed(record)
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None and logger is not logging.root:
+            if _writes(logger):
+                return False
+            wanted = wanted or logger.level != logging.NOTSET
+            logger = logger.parent
+        return wanted and super().filter(record)
+
+    def _is_installed(self, record: logging.LogRecord) -> bool:
+        path = record.pathname
+        installed = "site-packages" in path or "dist-packages" in path or path.startswith(_STANDARD_LIBRARY)
+        return installed and record.name.partition(".")[0] not in self._own_packages
+
+    def _described(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
+        try:
+            text = record.getMessage().rstrip("\n")
+        except Exception as error:  # noqa: BLE001 - an argument's __str__ may raise anything
+            text = f"{record.msg} (its arguments {record.args!r} do not fit: {error})"
+        text = text.encode("utf-8", "backslashreplace").decode()
+        ours = record.name.partition(".")[0] == "postroom"  # these lines name their event themselves
+        queue, ids = self._place(not ours)
+        fields: dict[str, Any] = {"queue": queue} if queue else {}
+        if ids:
+            fields["event"] = ids[0]
+        if len(ids) > 1:
+            fields["events"] = len(ids)
+        if not self.writes_json and not ours:  # JSON has fields for that
+            others = f"and {len(ids) - 1} more:" if len(ids) > 1 else ""
+            text = " ".join(filter(None, (queue, *ids[:1], others, text)))
+        return text, {**fields, "logger": record.name}
+
+    def _place(self, of_worker: bool) -> Running:
+        events = current_events()
+        if events:
+            return events[0].queue, [event.id for event in events]
+        running = self.running() if of_worker else []
+        return running[0] if len(running) == 1 else (self.starting, ())
+
+
+def _writes(logger: logging.Logger, ours: logging.Handler | None = None) -> bool:
+    """Returns whether the application has given this logger a handler. A handler for errors alone, such as Django's
+    emails to ADMINS, does not count."""
+    return any(
+        handler is not ours and not isinstance(handler, logging.NullHandler) and handler.level < logging.ERROR
+        for handler in logger.handlers
+    )
+
+
+def _silence_default_of_django() -> None:
+    """Removes Django's default console handler, which writes bare messages, and only with ``DEBUG``."""
+    logger = logging.getLogger("django")
+    for handler in logger.handlers[:]:
+        only_debug = any(type(each).__name__ == "RequireDebugTrue" for each in handler.filters)
+        if only_debug and type(handler) is logging.StreamHandler and handler.formatter is None:
+            logger.removeHandler(handler)
+
+
+def _log_thread_exception(ended: threading.ExceptHookArgs) -> None:
+    if ended.exc_type is SystemExit:
+        return
+    name = "a thread" if ended.thread is None else f"thread {ended.thread.name}"
+    error = ended.exc_value or ended.exc_type()
+    logging.getLogger("threading").error("%s has ended with an exception", name, exc_info=error)
+
+
+@lru_cache(maxsize=1)
+def _timezone(name: str) -> tzinfo | None:
+    """Returns the time zone that TZ names, or the system's if ``name`` is empty. None if Python cannot load it."""
+    from zoneinfo import ZoneInfo  # many executors never log
+
+    try:
+        if name:
+            return ZoneInfo(name)
+        with Path("/etc/localtime").open("rb") as file:
+            return ZoneInfo.from_file(file)
+    except FileNotFoundError:
+        return UTC
+    except (KeyError, OSError, ValueError):  # a name that only the system understands
+        return None

@@ -1,0 +1,189 @@
+"""The started workers of an executor: hands them the consumer's events, and reports their progress."""
+
+import faulthandler
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import structs
+
+from postroom.base.wire import event
+from postroom.core.runtime.worker_loop import current_loop
+
+from .own_thread import OwnThread, exit_on_error
+from .protocol import (
+    DrainOutboxes,
+    GaveBack,
+    GetStacks,
+    Interrupted,
+    OutboxesDrained,
+    Progressed,
+    Recall,
+    Scoreboard,
+    Stacks,
+    Stop,
+    Work,
+)
+from .report import FLUSH_INTERVAL, Report
+from .runner import QueueRunner
+from .slot import Slot
+from .threads import QueueThreads, ThreadPool
+
+if TYPE_CHECKING:
+    from .async_worker import Slots, WorkerTasks
+
+MAX_PROGRESS_LENGTH: Final = 100  # characters
+STDERR: Final = 2  # the descriptor, because the application may have replaced sys.stderr
+
+Started = tuple[QueueRunner, OwnThread | None]
+"""A worker, and the thread on which it has started if it needs one of its own."""
+
+
+class Workers:
+    """The workers of all queues of an executor. Synchronous ones share a pool of at most ``threads`` threads, and
+    async ones share an event loop. A pool of one thread uses the main thread, where the soft time limit can interrupt
+    even a system call."""
+
+    def __init__(
+        self, started: list[Started], threads: int | None, scoreboard: Scoreboard, send: Callable[..., None]
+    ) -> None:
+        self._started = started
+        self._main = OwnThread(None) if threads == 1 else None
+        self._pool = ThreadPool(scoreboard, threads, self._main)
+        self._queues: dict[str, QueueThreads | WorkerTasks] = {}
+        self._async_slots: Slots | None = None
+        self._reports: list[Report] = []
+        self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
+        self._send = send
+        self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
+        self.running = self._pool.running
+        """Returns the events that the synchronous workers are consuming."""
+        recycles = any(runner.options.recycle_memory for runner, _ in started)
+        for runner, thread in started:
+            report = Report(runner, scoreboard, send, self._waiting, recycles)
+            self._reports.append(report)
+            if runner.kind.is_async:
+                from . import async_worker
+
+                loop = current_loop.get().loop
+                self._async_slots = self._async_slots or async_worker.Slots(scoreboard, loop)
+                self._queues[runner.name] = async_worker.WorkerTasks(report, self._async_slots, loop)
+            else:
+                self._queues[runner.name] = QueueThreads(report, self._pool, thread)
+
+    def start(self) -> None:
+        threading.Thread(target=exit_on_error, args=(self._report,), name="postroom-report", daemon=True).start()
+        event.listen_to_progress(self._note_progress)
+        if maintenance := [each for runner, _ in self._started for each in runner.maintenance]:
+            threading.Thread(target=_maintain, args=(maintenance,), name="postroom-maintenance", daemon=True).start()
+
+    def run(self, inbox: Iterator[Any]) -> None:
+        """Runs the events that arrive until it is told to stop, and then waits for those that are running."""
+        if self._main is None:
+            exit_on_error(self._read, inbox)
+        else:
+            reader = threading.Thread(
+                target=exit_on_error, args=(self._read, inbox), name="postroom-reader", daemon=True
+            )
+            reader.start()
+            exit_on_error(self._main.run)
+            reader.join()
+        for queue in self._queues.values():
+            if not isinstance(queue, QueueThreads):
+                queue.end().result()
+        for report in self._reports:
+            report.flush()
+
+    def enforce_limits(self) -> None:
+        """Raises TimeLimitReached or EventCancelled as the consumer has asked. Called on the main thread."""
+        for slot in self._slots():
+            slot.enforce()
+
+    def _slots(self) -> list[Slot]:
+        return [*(self._async_slots.all if self._async_slots else ()), *(each.slot for each in self._pool.threads)]
+
+    def _read(self, inbox: Iterator[Any]) -> None:
+        queues = self._queues
+        for message in inbox:
+            if isinstance(message, Work):
+                queues[message.queue].put(message.items, message.slots)
+            elif isinstance(message, Recall):
+                self._send(GaveBack(queues[message.queue].recall()))
+            elif isinstance(message, GetStacks):
+                self._send_stacks(message)
+            elif isinstance(message, Interrupted):
+                for each in self._pool.threads:
+                    each.slot.unblock()
+            elif isinstance(message, DrainOutboxes):
+                drain = (self._drain_outboxes, message.queues)
+                threading.Thread(target=exit_on_error, args=drain, name="postroom-drain", daemon=True).start()
+            elif isinstance(message, Stop):
+                break
+        for runner, _ in self._started:
+            runner.stopping.set()
+        answer = (self._answer_while_stopping, inbox)
+        threading.Thread(target=exit_on_error, args=answer, name="postroom-stacks", daemon=True).start()
+        self._send(GaveBack([place for queue in queues.values() for place in queue.recall()]))
+        for queue in queues.values():
+            if isinstance(queue, QueueThreads):
+                queue.join()
+        if self._main is not None:
+            self._main.end()
+
+    def _answer_while_stopping(self, inbox: Iterator[Any]) -> None:
+        for message in inbox:
+            if isinstance(message, GetStacks):
+                self._send_stacks(message)
+
+    def _send_stacks(self, request: GetStacks) -> None:
+        if request.dump:
+            with suppress(OSError, ValueError):  # the application has closed stderr
+                faulthandler.dump_traceback(STDERR, all_threads=True)
+        self._send(Stacks({place: slot.stack() for slot in self._slots() if (place := slot.place)}))
+
+    def _drain_outboxes(self, queues: list[str]) -> None:
+        from postroom.core.relay.until_empty import drain_outboxes  # most executors do not need it
+
+        self._send(OutboxesDrained(drain_outboxes(queues)))
+
+    def _report(self) -> None:
+        """Sends buffered outcomes and progress reports to the consumer, at most 50 ms after they were buffered."""
+        due = math.inf
+        while True:
+            if due == math.inf:
+                self._waiting.get()
+                due = time.monotonic() + FLUSH_INTERVAL
+            time.sleep(max(0.0, due - time.monotonic()))
+            now = time.monotonic()
+            due = min(report.flush_if_due(now) for report in self._reports)
+            events = []
+            for _ in range(len(self._progress)):  # a worker may add the next one faster than we take it
+                (queue, event_id), progress = self._progress.popitem()
+                events.append((queue, event_id, structs.replace(progress, text=_short(progress.text))))
+            if events:
+                self._send(Progressed(events))
+
+    def _note_progress(self, queue: str, event_id: str, progress: event.Progress) -> None:
+        """Buffers a progress report. It never blocks, so any thread or signal handler may call it. Reports from a
+        worker's forked child are never sent."""
+        self._progress[queue, event_id] = progress
+        if self._waiting.empty():
+            self._waiting.put(None)
+
+
+def _short(text: str) -> str:
+    """Truncates a progress text, and escapes characters that UTF-8 cannot encode."""
+    short = text if len(text) <= MAX_PROGRESS_LENGTH else text[: MAX_PROGRESS_LENGTH - 1] + "…"
+    return short.encode("utf-8", "backslashreplace").decode()
+
+
+def _maintain(maintenance: Sequence[Callable[[], None]]) -> None:
+    """Calls the extensions' housekeeping on a thread of its own, so that a slow database delays no event."""
+    while True:
+        time.sleep(1.0)
+        for maintain in maintenance:
+            maintain()

@@ -1,0 +1,284 @@
+"""Finds, erases, merges and trims the recorded attempts, wherever they are stored."""
+
+import hashlib
+import math
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from operator import attrgetter, itemgetter
+from typing import Final
+
+from msgspec import structs
+
+from postroom.base.settings import HISTORY_OFF, HistoryOptions
+from postroom.base.wire.message import Message, new_id
+from postroom.brokers.base import Broker
+from postroom.brokers.segments import GapRow, Segment, SegmentTables
+from postroom.brokers.stream import RECENT_SUFFIX
+from postroom.core.runtime.runtime import connect, settings
+from postroom.errors import BrokerError
+
+from . import packing
+from .attempt import Attempt, Gap, storable
+from .stream import StreamSegments
+
+UNRECORDED: Final = "finished" + RECENT_SUFFIX
+"""The stream to which consumers append while they work without recording attempts, as older versions do."""
+UNRECORDED_INTERVAL: Final = 90.0  # seconds within which such a consumer appends again
+
+PENDING_SECONDS: Final = 45.0
+"""Seconds within which a consumer writes again, unless it was killed."""
+ERASED: Final = "(erased)"
+MERGE_FROM: Final = 30  # small segments of one queue and hour
+MAX_MERGED: Final = 500  # segments in one transaction
+MAX_RESTARTS: Final = 20  # of a search, because segments were merged or trimmed meanwhile
+
+_EXCEPTION: Final = re.compile(r"([\w.]+\.)?([A-Z]\w*[a-z0-9]|[A-Z]+)[A-Z]\w+|Exception|Error", re.ASCII)
+
+
+class HistoryStore:
+    """The history of the consumers of ``broker``. Any thread may call the methods, which raise BrokerError.
+
+    ``keeps_details`` is false for a stream. Nothing can be erased from it, so it gets only digests of the fields'
+    values and the types of exceptions, and no payloads or log lines."""
+
+    def __init__(self, broker: Broker, options: HistoryOptions) -> None:
+        self.options = options
+        self._broker = broker
+        self._tables = _tables_of(broker, options.url)
+        self.where = self._tables.where
+        self.keeps_details = not isinstance(self._tables, StreamSegments)
+        self._unrecorded = (0.0, 0.0)  # the end of that gap, and until when that need not be looked up again
+
+    def find(
+        self,
+        *,
+        id: str | None = None,
+        value: str | None = None,
+        field: str | None = None,
+        parent: str | None = None,
+        queues: Collection[str] | None = None,
+        outcome: str | None = None,
+        name: str | None = None,
+        since: float = 0.0,
+        until: float = math.inf,
+        before: str | None = None,
+        limit: int = 100,
+    ) -> list[Attempt]:
+        """Returns the latest attempts that match all given filters, newest first. ``value`` is the whole value of
+        ``field``, or of any field in ``search_by``, in any case. ``parent`` is the id of the event that published
+        them. ``before`` is the ``cursor`` of the previous page's last attempt. See ``gaps`` before you conclude that
+        there are no others."""
+        if self.options.url == HISTORY_OFF or limit < 1:
+            return []
+        since = max(since, self._horizon())
+        with suppress(ValueError):
+            until = min(until, float((before or "").partition("_")[0]) + 1e-6)
+        stored = value if value is None else storable(value) if self.keeps_details else _digest(value)
+        if id is not None:
+            key: str | None = id
+        elif stored is not None:
+            key = packing.value_key(stored)
+        elif parent is not None:
+            key = packing.parent_key(parent)
+        else:
+            key = None if outcome is None and name is None else packing.kind_key(outcome, name)
+
+        def select(attempts: list[Attempt]) -> list[Attempt]:
+            for attribute, wanted in (("id", id), ("parent_id", parent), ("outcome", outcome), ("name", name)):
+                if wanted is not None:
+                    its = attrgetter(attribute)
+                    attempts = [each for each in attempts if its(each) == wanted]
+            if stored is not None:
+                attempts = [each for each in attempts if _has_value(each, field, stored)]
+            attempts = [each for each in attempts if since <= each.ended <= until]
+            return [each for each in attempts if not before or each.ended < until - 2e-6 or each.cursor < before]
+
+        for _ in range(MAX_RESTARTS):
+            candidates = self._tables.candidates(None if key is None else packing.hashed(key), since, until)
+            candidates = [each for each in candidates if queues is None or each[1] in queues]
+            found = self._latest(candidates, id or stored or parent or name or outcome, select, limit)
+            if found is not None:
+                return found if self.keeps_details else [_revealed(each, stored, value) for each in found]
+        raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
+
+    def gaps(self, queues: Collection[str] | None = None, since: float = 0.0) -> list[Gap]:
+        """Returns the times after ``since`` for which attempts of these queues may be missing, oldest first."""
+        now = time.time()
+        if self.options.url == HISTORY_OFF:
+            return [Gap(0.0, now, "off")]
+        rows = self._tables.gaps()
+        reach = max(self._horizon(), max((row.until for row in rows if row.kind == "before"), default=now))
+        gaps = [Gap(0.0, reach, "before")]
+        if (unrecorded := min(now, self._unrecorded_until())) > reach:
+            gaps.append(Gap(reach, unrecorded, "unrecorded"))
+        for row in rows:
+            if row.kind != "before" and row.until > reach:
+                kind = "killed" if row.kind == "pending" and row.until < now else row.kind
+                gaps.append(Gap(row.since, max(row.since, min(row.until, now)), kind, tuple(row.queues.split())))
+        concerned = (gap for gap in gaps if queues is None or not gap.queues or not {*gap.queues}.isdisjoint(queues))
+        return sorted((gap for gap in concerned if gap.until >= since), key=attrgetter("since"))
+
+    def erase(self, matches: Callable[[Attempt], bool], dry_run: bool = False) -> list[Attempt]:
+        """Removes the fields, payload, log, error and traceback of the attempts that ``matches`` selects among those
+        that have any, and returns these attempts as they were. That they have run stays on record. It also works if
+        the history has been turned off."""
+        erased: list[Attempt] = []
+        seen: set[int] = set()
+        for _ in range(MAX_RESTARTS if self.keeps_details else 0):
+            candidates = self._tables.candidates(packing.hashed(packing.DETAILS), 0.0, math.inf)
+            complete = True
+            for id, attempts in self._unpacked([id for id, _, _ in candidates if id not in seen]):
+                chosen = [each.has_details and matches(each) for each in attempts or ()]
+                if attempts is None or (any(chosen) and not dry_run and not self._erase(id, attempts, chosen)):
+                    complete = False
+                    continue
+                seen.add(id)
+                erased += [each for each, is_chosen in zip(attempts, chosen, strict=True) if is_chosen]
+            if complete:
+                break
+            if dry_run:  # a merged segment would be counted again
+                erased, seen = [], set()
+        else:
+            if self.keeps_details:
+                raise BrokerError(f"the history in {self.where} changes faster than it can be searched: try again")
+        return erased
+
+    def size(self) -> int:
+        """Returns the bytes that the history takes."""
+        return self._tables.size()
+
+    # For the recorder
+
+    def pack(self, attempts: Sequence[Attempt]) -> list[Segment]:
+        """Returns the segments for these attempts, without what this store must not keep."""
+        by_queue = defaultdict(list)
+        for each in attempts if self.keeps_details else map(_concealed, attempts):
+            by_queue[each.queue].append(each)
+        return [segment for its in by_queue.values() for segment in packing.pack(its)]
+
+    def append(self, segments: Sequence[Segment], gaps: Sequence[GapRow]) -> float:
+        """See ``SegmentTables.append``."""
+        return self._tables.append(segments, gaps, self.options.size)
+
+    def maintain(self) -> None:
+        """Trims the history to its bounds, and merges small segments. Only those of the same hour are merged, so that
+        no attempt is stored much longer than the history reaches. Several processes may do this at the same time."""
+        self._tables.trim(self._horizon(), self.options.size)
+        groups = defaultdict(list)
+        for id, queue, hour in self._tables.small():
+            groups[queue, hour].append(id)
+        for (_, hour), ids in groups.items():
+            is_over = time.time() > (hour + 1) * 3600 + PENDING_SECONDS
+            for start in range(0, len(ids) if is_over or len(ids) >= MERGE_FROM else 0, MAX_MERGED):
+                parts = dict(self._unpacked(ids[start : start + MAX_MERGED]))
+                attempts = sorted((each for its in parts.values() for each in its or ()), key=attrgetter("ended"))
+                self._tables.replace(list(parts), list(packing.pack(attempts, not is_over)))
+
+    def _horizon(self) -> float:
+        return max(0.0, time.time() - self.options.days * 86400)
+
+    def _latest(
+        self,
+        candidates: list[tuple[int, str, float]],
+        hint: str | None,
+        select: Callable[[list[Attempt]], list[Attempt]],
+        limit: int,
+    ) -> list[Attempt] | None:
+        """Returns the latest selected attempts of these segments, or None if one of them is gone."""
+        candidates.sort(key=itemgetter(2), reverse=True)
+        found: list[Attempt] = []
+        oldest = -math.inf  # the time that an attempt must reach to get into the full list
+        unpacked = self._unpacked([id for id, _, _ in candidates], hint)
+        for (_, _, last), (_, attempts) in zip(candidates, unpacked, strict=True):
+            if last < oldest:
+                break
+            if attempts is None:
+                return None
+            found += select(attempts)
+            if len(found) >= limit:
+                oldest = sorted(map(attrgetter("ended"), found))[-limit]
+                found = [each for each in found if each.ended >= oldest]
+        return sorted(found, key=attrgetter("cursor"), reverse=True)[:limit]
+
+    def _unpacked(self, ids: Sequence[int], hint: str | None = None) -> Iterator[tuple[int, list[Attempt] | None]]:
+        """Yields the attempts of each segment, or None if it no longer exists."""
+        for start in range(0, len(ids), 25):
+            bodies = self._tables.bodies(page := ids[start : start + 25])
+            for id in page:
+                yield id, packing.unpack(bodies[id], hint) if id in bodies else None
+
+    def _erase(self, id: int, attempts: list[Attempt], chosen: list[bool]) -> bool:
+        kept = [
+            _bare(each, each.error and ERASED) if is_chosen else each
+            for each, is_chosen in zip(attempts, chosen, strict=True)
+        ]
+        return self._tables.replace([id], list(packing.pack(kept)))
+
+    def _unrecorded_until(self) -> float:
+        until, fresh = self._unrecorded
+        if time.monotonic() >= fresh:
+            latest = self._broker.newest(UNRECORDED).message
+            until = 0.0 if latest.body == b"null" else latest.published + UNRECORDED_INTERVAL
+            self._unrecorded = until, time.monotonic() + 2.0
+        return until
+
+
+def store_of(broker: Broker) -> HistoryStore:
+    """Returns the history of this broker's consumers, where the settings say that it is. Raises SettingsError."""
+    return _cached_store(broker, settings().history_options)
+
+
+_cached_store: Final = lru_cache(maxsize=4)(HistoryStore)  # a store may have loaded a stream
+
+
+def admit_unrecorded(broker: Broker, timeout: float) -> None:
+    """Tells readers that a consumer is working with the history turned off. Raises PublishError."""
+    body = b'{"host":"","pid":0,"events":[],"omitted":{}}'  # older dashboards can read this
+    broker.publish(UNRECORDED, [Message(new_id(), body, {}, time.time())], 0, timeout)
+
+
+def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
+    if url is not None and url.startswith("sqlite:"):
+        from postroom.brokers.sqlite.history import SQLiteSegments
+
+        return SQLiteSegments(url.removeprefix("sqlite:///"), of_broker=False)
+    if url is not None and url != HISTORY_OFF:
+        broker = connect(url, current_url=lambda: url)
+    return broker.history_tables() or StreamSegments(broker)
+
+
+def _has_value(attempt: Attempt, field: str | None, value: str) -> bool:
+    if not attempt.fields:
+        return False
+    lists = attempt.fields.values() if field is None else [attempt.fields.get(field, [])]
+    return any(value.casefold() in map(str.casefold, values) for values in lists)
+
+
+def _bare(attempt: Attempt, error: str) -> Attempt:
+    return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="")
+
+
+def _concealed(attempt: Attempt) -> Attempt:
+    if not attempt.has_details:
+        return attempt
+    # Postroom writes the reasons for an interruption. Any other error may quote the payload after its type.
+    kind = attempt.error.partition(":")[0]
+    is_ours = attempt.outcome == "interrupted" or kind.startswith("its executor ")
+    is_type = attempt.outcome in ("failed", "buried") and _EXCEPTION.fullmatch(kind)
+    bare = _bare(attempt, kind if is_ours or is_type else "")
+    bare.fields = {path: [_digest(value) for value in values] for path, values in attempt.fields.items()}
+    return bare
+
+
+def _revealed(attempt: Attempt, digest: str | None, value: str | None) -> Attempt:
+    """Replaces the digest that was searched for by its value, and removes the others."""
+    attempt.fields = {path: [value or ""] for path, digests in attempt.fields.items() if digest in digests}
+    return attempt
+
+
+def _digest(value: str) -> str:
+    return hashlib.blake2b(storable(value).casefold().encode(), digest_size=8).hexdigest()

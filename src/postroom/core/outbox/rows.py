@@ -1,0 +1,162 @@
+"""Inserts events into the outbox, and decodes its rows."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Struct
+
+from postroom.base.wire.message import Headers, Message
+from postroom.brokers.transactions import ConnectionTarget, Execute, Transactions
+from postroom.core.runtime.runtime import current
+from postroom.errors import OutboxError
+
+from .dialect import OUTBOX, Dialect
+
+MAX_INSERT_ROWS = 200
+MAX_INSERT_BYTES = 1 << 20
+"""The limits of one INSERT. Servers limit a statement's size, and SQLite the number of its parameters."""
+
+
+class Meta(Struct, omit_defaults=True):
+    """The contents of an outbox row's column ``meta``. ``due`` is in seconds since the epoch, and 0 means at once. If
+    ``cancel`` is true, the row cancels the event ``id`` instead of publishing it. If ``running`` is true too, it
+    cancels the event even if it has started."""
+
+    id: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+    headers: Headers = {}
+    due: float = 0.0
+    cancel: bool = False
+    running: bool = False
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(Meta).decode
+
+
+class Row(Struct, gc=False):
+    """A row of the outbox. ``number`` is its primary key, which defines the order."""
+
+    number: int
+    queue: str
+    message: Message
+    meta: Meta
+
+
+class Transaction(Struct):
+    """An open transaction of the application. ``broker`` returns the object that publishes directly inside
+    transactions, or None if the broker cannot do that."""
+
+    place: ConnectionTarget
+    dialect: Dialect
+    execute: Execute
+    broker: Callable[[], Transactions | None] = lambda: None
+    wakes: list[Callable[[], None]] = []
+    """Functions that wake consumers. They are called after the commit, if the commit can be observed."""
+    before_outbox: Callable[[str], None] = lambda queue: None
+    """Called before rows for this queue are inserted into the outbox."""
+    written: list[str] = []
+    """What has been written, as ``described`` puts it."""
+    connection: Any = None
+    """With ``connection=``: the driver's connection, or SQLAlchemy's blocking Session or Connection."""
+    core: Any = None
+    """SQLAlchemy's Connection, if the transaction has one."""
+    is_async: bool = False
+
+
+def described(queue: str, messages: Sequence[Message]) -> str:
+    """Names these events for a log line."""
+    more = f" (with {len(messages) - 1} more)" if len(messages) > 1 else ""
+    return f"the event {messages[0].id}{more} for queue {queue!r}" if messages else f"no event for queue {queue!r}"
+
+
+def described_cancellation(queue: str, event_id: str) -> str:
+    return f"the cancellation of the event {event_id} of queue {queue!r}"
+
+
+def place_of(connection: Any) -> ConnectionTarget:
+    """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
+    address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+    if address and login is not None:  # asyncpg has no public attributes for them
+        host, port = address if isinstance(address, tuple) else (address, 0)
+        superuser = getattr(connection.get_settings(), "is_superuser", None)
+        return ConnectionTarget(host, port, login.database, login.user, is_superuser=superuser == "on")
+    info: Any = getattr(connection, "info", None)
+    if not hasattr(info, "dbname"):
+        return ConnectionTarget()
+    superuser = info.parameter_status("is_superuser")
+    return ConnectionTarget(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
+
+
+def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:
+    """Writes the messages in order, directly to the broker's tables if possible, and otherwise to the outbox. Returns
+    how many went to the broker. Errors of ``execute`` pass through."""
+    broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
+    published = 0
+    if messages:
+        transaction.written.append(described(queue, messages))
+    for part in _parts(messages):
+        if broker is not None:
+            wake = broker.insert(transaction.place, transaction.execute, queue, part, delay)
+            if wake is not None:
+                transaction.wakes.append(wake)
+                published += len(part)
+                continue
+            broker = None  # what follows must not overtake this part
+        values: list[Any] = []
+        for message in part:
+            due = message.published + delay if delay else 0.0
+            values += (queue, message.published, _encode(Meta(message.id, message.headers, due)), message.body)
+        _insert_rows(transaction, queue, values)
+    return published
+
+
+def insert_cancellation(transaction: Transaction, queue: str, event_id: str, running: bool) -> bool:
+    """Cancels an event at the commit, directly in the broker's tables if possible. Otherwise it appends a row to the
+    outbox, which is relayed after the event's own row. Returns whether the outbox was used."""
+    broker = transaction.broker() if transaction.dialect.vendor == "postgresql" else None
+    transaction.written.append(described_cancellation(queue, event_id))
+    if broker is not None and broker.cancel(transaction.place, transaction.execute, queue, event_id, running):
+        return False
+    meta = _encode(Meta(event_id, cancel=True, running=running))
+    _insert_rows(transaction, queue, (queue, time.time(), meta, b""))
+    return True
+
+
+def _insert_rows(transaction: Transaction, queue: str, values: Sequence[Any]) -> None:
+    if (test_relay := current().test_relay) is not None:
+        decoded = [row((0, *values[start : start + 4])) for start in range(0, len(values), 4)]
+        if test_relay.take(transaction, decoded):
+            return
+    transaction.before_outbox(queue)
+    marks = ", ".join([transaction.dialect.mark] * 4)
+    rows = ", ".join([f"({marks})"] * (len(values) // 4))
+    transaction.execute(f"INSERT INTO {OUTBOX} (queue, published, meta, body) VALUES {rows}", values)  # noqa: S608
+
+
+def _parts(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
+    start = size = 0
+    for end, message in enumerate(messages):
+        size += len(message.body)
+        if end > start and (size > MAX_INSERT_BYTES or end - start == MAX_INSERT_ROWS):
+            yield messages[start:end]
+            start, size = end, len(message.body)
+    if start < len(messages):
+        yield messages[start:]
+
+
+def row(columns: Sequence[Any]) -> Row:
+    """Decodes the columns id, queue, published, meta and body. Raises OutboxError if they are malformed."""
+    number, queue, published, meta, body = columns
+    try:
+        known = _decode(_bytes(meta))
+        message = Message(known.id, _bytes(body), known.headers, float(published))
+    except (msgspec.DecodeError, TypeError, ValueError) as error:
+        raise OutboxError(f"row {number} of {OUTBOX} is none of Postroom's, so its queue stands: {error}") from error
+    return Row(number, queue, message, known)
+
+
+def _bytes(value: Any) -> bytes:
+    # SQLite returns a string if another program has stored one.
+    return value.encode() if isinstance(value, str) else bytes(value)

@@ -1,0 +1,50 @@
+"""Lets an async publish join the transaction in which it is called, whichever task awaits it.
+
+``asyncio.gather`` and ``wait_for`` run a coroutine in a new task, which has no transaction. The body of an ``async
+def`` starts only there, so the async publishing functions are plain functions that return a coroutine.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar
+
+from postroom.core.runtime.runtime import current
+
+P = ParamSpec("P")
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Decorates an async function that has the options ``outbox`` or ``connection``."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+        return in_callers_transaction(partial(function, *args, **kwargs), kwargs, function.__name__)
+
+    return coroutine_function(call)
+
+
+def in_callers_transaction(
+    start: Callable[[], Coroutine[Any, Any, T]], options: Mapping[str, Any], name: str
+) -> Coroutine[Any, Any, T]:
+    """Returns a coroutine that awaits ``start()``. Python uses ``name`` if it warns that nobody has awaited it."""
+    database = current().database
+    joins = options.get("outbox", True) and options.get("connection") is None
+    coroutine = database.for_task(start) if joins and database is not None else start()
+    coroutine.__qualname__ = name  # type: ignore[attr-defined]
+    return coroutine
+
+
+def coroutine_function(function: F) -> F:
+    """Makes ``inspect.iscoroutinefunction`` true for a function that returns a coroutine. Starlette's background
+    tasks and ``unittest.mock`` would otherwise never await its result."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    # Python 3.11 has no marker, and inspects this flag. The bytecode decides how the function runs, so it stays
+    # plain.
+    code = function.__code__
+    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    return function

@@ -1,0 +1,73 @@
+"""``cancel_event``, which cancels a published event."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from postroom.base.wire import headers
+from postroom.base.wire.message import id_for_job, may_be_id
+from postroom.core.queues import registry
+from postroom.core.queues.queue import QueueLike
+from postroom.core.runtime.extension import CancelRequest, Extension
+from postroom.core.runtime.runtime import broker, current
+
+from .at_call import joins_at_call
+from .publish import asend, headers_of, in_thread, message_of, refuse_async
+
+
+def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
+    """Cancels an event that is delayed or waits for a worker. With ``running``, it also cancels a running event:
+    ``EventCancelled`` is raised in its worker, and the event is not retried.
+
+    Returns True if the event is cancelled, and False if it has run, keeps running, or does not exist. Returns None if
+    the outcome is unknown, in which case the event will not run if it is still waiting. This happens on RabbitMQ for
+    an event that waits in its queue, and in a transaction, where the cancellation takes effect at the commit. The
+    transaction and ``connection`` are those of ``queue_json_publish``.
+
+    If the queue's worker is declared ``once=True`` and ``running`` is not set, this always returns True or False: it
+    records the event's id as done, in the open transaction if there is one. If the event is running, this waits for
+    its end. An event that is published later with the same id will not run.
+
+    Raises BrokerError if the broker is unavailable, OutboxError if the database has no outbox, and PostroomError if
+    the database is locked for too long.
+    """
+    refuse_async("cancel_event", "acancel_event", connection)
+    declared = registry.queue(queue)
+    if not may_be_id(declared.name, event_id):
+        return False
+    request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)
+    assignment = registry.assignment(declared.name)
+    names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
+    cancel: Callable[[], bool | None] = partial(_cancel, request)
+    for extension in reversed(current().extensions.select(Extension.cancel, names)):
+        cancel = partial(extension.cancel, request, cancel)
+    if connection is None and (database := current().database) is not None and database.can_wait():
+        return database.call_blocking(database.for_thread(cancel))
+    return cancel()
+
+
+@joins_at_call
+async def acancel_event(
+    queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None
+) -> bool | None:
+    """Cancels like ``cancel_event``, with the connections of ``aqueue_json_publish``."""
+    return await in_thread(lambda its: cancel_event(queue, event_id, running=running, connection=its), connection)
+
+
+def _cancel(request: CancelRequest) -> bool | None:
+    queue, event_id, running = request.queue, request.event_id, request.running
+    if request.connection is not None:
+        from postroom.core.outbox.connection import join  # only programs with an outbox need this
+        from postroom.core.outbox.rows import insert_cancellation
+
+        join(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
+        return None
+    return (current().database or broker()).cancel(queue, event_id, running)
+
+
+async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
+    """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
+    requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
+    declared = registry.queue(queue)
+    message = message_of(declared, payload, event_id, {**headers_of(declared, None), headers.CANCELS: True})
+    await asend(declared.name, [message], 0, True, None)

@@ -1,0 +1,465 @@
+"""``queue_json_publish`` and its variants: they validate an event, and send it to the broker or an outbox."""
+
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+from postroom.base.system.threads import serving, start
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Headers, Message, check_headers, check_id, id_for_job, new_id, new_ids
+from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.stream import is_stream
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.attempt import running
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.extensions import entered
+from postroom.core.runtime.runtime import current
+from postroom.errors import PostroomError, PublishUnknown, WrongPayload
+
+from .at_call import joins_at_call
+
+P = TypeVar("P")
+T = TypeVar("T")
+
+MAX_DELAY = 365 * 86400.0
+
+
+def queue_json_publish(
+    queue: Queue[P] | str,
+    payload: P,
+    processor: Callable[[Any], object] | None = None,
+    *,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    event_id: str | None = None,
+    name: str | None = None,
+    headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    using: str | None = None,
+    connection: Any = None,
+) -> str:
+    """Publishes one event and returns its id once the broker has it on disk.
+
+    - ``payload``: an object of the queue's type, or, if the queue is given by name, a mapping of its fields.
+    - ``processor``: accepted for Zulip's callers, and never called. Zulip calls it only when it has no broker.
+    - ``delay``: seconds or a ``timedelta`` until the event is due, up to a year. Not for a queue with ``order_by``.
+    - ``at``: the time at which it is due, with a time zone, instead of a delay.
+    - ``expires``: seconds or a ``timedelta`` after which the event is discarded if it has not started.
+    - ``urgent``: it overtakes the queue's waiting events that are not urgent. Not for a queue with ``order_by``.
+    - ``timeout``: seconds or a ``timedelta`` that replace the worker's time limit for this event.
+    - ``hard_timeout``: the run time after which the worker's process is killed, within a second and whatever else
+      runs there. If ``timeout`` is not given, it is the same.
+    - ``event_id``: 1 to 128 printable characters, by default a new ULID. Pass your own to publish the same event
+      again after PublishUnknown. If jobs share the queue, ``@`` and the job's name are appended.
+    - ``name``: the kind of event, if the queue has several. Log lines, dead letters, the dashboard and metrics show
+      it. Use a few fixed names of up to 200 characters, without ids or personal data.
+    - ``headers``: metadata that travels with the event.
+    - ``outbox``: False publishes at once, even in a transaction.
+    - ``using``: in Django, the database whose transaction to join if several are open. The default is the one named
+      "default", or else the first.
+    - ``connection``: outside Django, the DB-API connection, or SQLAlchemy's Connection or Session, whose transaction
+      to join. After ``postroom.sqlalchemy.bind``, the default is the session that is open here.
+
+    Inside Django's ``transaction.atomic()``, or with a connection, the event is written to the outbox table as part
+    of the transaction. It is published after the commit, and never if the transaction or its savepoint is rolled
+    back. If the broker is the same PostgreSQL database, the transaction writes it directly into its queue.
+
+    Raises WrongPayload or UnknownQueue before anything is sent. Within ``publish_timeout`` (5 s), raises NotPublished
+    if the event is certainly not in the queue, and PublishUnknown if it may be. Raises OutboxError if the database
+    has no outbox, and PostroomError if it would block a running event loop, unless ``connection`` is given.
+    """
+    if processor is not None and not callable(processor):
+        raise TypeError(f"queue_json_publish takes its options by name, such as delay={processor!r:.80}")
+    refuse_async("queue_json_publish", "aqueue_json_publish", connection)
+    declared = registry.queue(queue)
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    message = message_of(declared, payload, event_id, its_headers)
+    send(declared.name, [message], seconds_of(declared, delay, at), outbox, using, connection)
+    return message.id
+
+
+@joins_at_call
+async def aqueue_json_publish(
+    queue: Queue[P] | str,
+    payload: P,
+    *,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    event_id: str | None = None,
+    name: str | None = None,
+    headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    connection: Any = None,
+) -> str:
+    """Publishes like ``queue_json_publish``, without blocking the event loop.
+
+    ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a connection of
+    asyncpg or of async psycopg. Django has no transactions in async code, so there the event is published at once.
+    """
+    declared = registry.queue(queue)
+    its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    message = message_of(declared, payload, event_id, its_headers)
+    await asend(declared.name, [message], seconds_of(declared, delay, at), outbox, connection)
+    return message.id
+
+
+def queue_json_publish_many(
+    queue: Queue[P] | str,
+    payloads: Iterable[P],
+    *,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    name: str | None = None,
+    headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    using: str | None = None,
+    connection: Any = None,
+) -> list[str]:
+    """Publishes many events in order, in windows of 1,000, and returns their ids once all are on disk.
+
+    All payloads are validated before the first is sent. Raises the errors of ``queue_json_publish``, and
+    ``publish_timeout`` applies to each window. After a window has failed, no further one is sent, and the error's
+    ``unpublished`` has the ids of the events that are not, or may not be, in the queue.
+    """
+    refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
+    declared = registry.queue(queue)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    seconds = seconds_of(declared, delay, at)
+    messages = _messages_of(declared, payloads, common)
+    send(declared.name, messages, seconds, outbox, using, connection)
+    return [message.id for message in messages]
+
+
+@joins_at_call
+async def aqueue_json_publish_many(
+    queue: Queue[P] | str,
+    payloads: Iterable[P],
+    *,
+    delay: float | timedelta = 0,
+    at: datetime | None = None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    name: str | None = None,
+    headers: Mapping[str, Header] | None = None,
+    outbox: bool = True,
+    connection: Any = None,
+) -> list[str]:
+    """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
+    declared = registry.queue(queue)
+    common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
+    seconds = seconds_of(declared, delay, at)
+    messages = _messages_of(declared, payloads, common)
+    await asend(declared.name, messages, seconds, outbox, connection)
+    return [message.id for message in messages]
+
+
+# Validation
+
+
+def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: Headers) -> Message:
+    """Returns the message for a new event. Raises WrongPayload, and PostroomError for an invalid id."""
+    body = body_of(queue, payload)
+    if event_id is None:
+        event_id = new_id()
+    else:
+        check_id(queue.name, event_id)
+    if job := _job_of(queue, headers):
+        check_id(queue.name, event_id := id_for_job(job, event_id))
+    return Message(event_id, body, with_key(queue, body, _with_parent(queue, event_id, headers)), time.time())
+
+
+def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) -> list[Message]:
+    if not isinstance(payloads, Iterable):
+        raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
+    bodies = [body_of(queue, payload) for payload in payloads]
+    now, common = time.time(), _with_parent(queue, None, common)
+    ids = new_ids(len(bodies))
+    if job := _job_of(queue, common):
+        ids = [id_for_job(job, each) for each in ids]
+    return [
+        Message(event_id, body, with_key(queue, body, common.copy()), now)
+        for event_id, body in zip(ids, bodies, strict=True)
+    ]
+
+
+def _job_of(queue: Queue[Any], headers: Headers) -> str:
+    """Returns the job of a new event if jobs share the queue, or else an empty string."""
+    return queue.job or (h.name_of(headers) if queue.is_shared else "")
+
+
+def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> Headers:
+    """Adds the running event to the headers of one that its worker publishes, and returns them. An event that is
+    published again with its own id, as a Celery task that retries itself is, keeps its parent."""
+    if (attempt := running.get()) is None:
+        return headers
+    parent = attempt.events[0].id if len(attempt.events) == 1 else ""
+    if (attempt.queue, parent) != (queue.name, event_id):
+        headers[h.PARENT] = f"{attempt.queue} {parent}"
+    elif h.PARENT in attempt.messages[0].headers:
+        headers[h.PARENT] = attempt.messages[0].headers[h.PARENT]
+    return headers
+
+
+def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
+    """Adds the event's key to the headers if the queue has an order or limits, and returns them."""
+    # The key is read from the decoded body, so that it matches the payload that the worker will see.
+    if queue.order is not None:
+        headers[h.KEY] = queue.order.key(queue.codec.decode(body))
+    elif queue.throttle is not None:
+        headers[h.LIMIT_KEY] = "" if queue.counted_by is None else queue.counted_by.key(queue.codec.decode(body))
+        if queue.unique and queue.counted_by is not None:
+            headers[h.UNIQUE_BY] = queue.counted_by.name
+    return headers
+
+
+def body_of(queue: Queue[Any], payload: Any) -> bytes:
+    """Encodes the payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
+    body = queue.codec.encode(queue.name, payload)
+    if len(body) > queue.max_bytes:
+        raise WrongPayload(
+            f"the payload for queue {queue.name!r} is {len(body)} bytes as JSON, its max_bytes is {queue.max_bytes}; "
+            "publish a reference to what is large"
+        )
+    return body
+
+
+def headers_of(
+    queue: Queue[Any],
+    headers: Mapping[str, Header] | None,
+    expires: float | timedelta | None = None,
+    urgent: bool = False,
+    timeout: float | timedelta | None = None,
+    hard_timeout: float | timedelta | None = None,
+    event_name: str | None = None,
+) -> Headers:
+    """Returns a new event's headers: the publisher's own, and its version, deadline, urgency, time limits and name.
+    Raises PostroomError."""
+    fresh: Headers = {h.VERSION: queue.version} if queue.version > 1 else {}
+    if urgent:
+        if queue.order is not None:
+            raise PostroomError(
+                f"queue {queue.name!r} has order_by, and an urgent event would overtake earlier ones of its key: "
+                "publish it without urgent=True, or to another queue"
+            )
+        fresh[h.URGENT] = True
+    if expires is not None:
+        fresh[h.DEADLINE] = time.time() + _seconds("expires", expires, queue)
+    if timeout is not None or hard_timeout is not None:
+        fresh |= _time_limits(queue, timeout, hard_timeout)
+    if event_name is not None or queue.job or queue.is_shared:
+        fresh[h.NAME] = _name(queue, event_name)
+    if not headers:
+        return fresh
+    if not isinstance(headers, Mapping):
+        raise PostroomError(
+            f'headers {headers!r:.80} for queue {queue.name!r}: give a dict such as {{"tenant": "ada"}}'
+        )
+    for name, value in headers.items():
+        if str(name).lower().startswith((h.PREFIX, "x-")):
+            raise PostroomError(
+                f"header {name!r} for queue {queue.name!r}: names that start with {h.PREFIX!r} or 'x-' are taken"
+            )
+        fresh[name] = value
+    check_headers(queue.name, fresh)
+    return fresh
+
+
+def _name(queue: Queue[Any], name: str | None) -> str:
+    if queue.job:
+        if name not in (None, queue.job):
+            raise PostroomError(f"job {queue.job!r} shares its queue, and the name selects the job: leave out name=")
+        return queue.job
+    if name is None:
+        raise PostroomError(f"jobs share the queue {queue.name!r}: enqueue one of them, or give its name instead")
+    if not (isinstance(name, str) and 0 < len(name) <= h.MAX_NAME_LENGTH and name.isprintable()):
+        raise PostroomError(
+            f"name {name!r:.80} for queue {queue.name!r}: give 1 to {h.MAX_NAME_LENGTH} printable characters"
+        )
+    return name
+
+
+def _time_limits(
+    queue: Queue[Any], soft: float | timedelta | None, hard: float | timedelta | None
+) -> dict[str, float]:
+    limits = {}
+    for name, header, value in (("timeout", h.TIMEOUT, soft), ("hard_timeout", h.HARD_TIMEOUT, hard)):
+        if value is not None:
+            limits[header] = _seconds(name, value, queue)
+            if not limits[header] or value is True:
+                raise PostroomError(f"{name} {value!r} for queue {queue.name!r}: give more than 0 seconds")
+    if len(limits) == 2 and limits[h.HARD_TIMEOUT] < limits[h.TIMEOUT]:
+        raise PostroomError(
+            f"hard_timeout {hard!r} for queue {queue.name!r} is shorter than timeout {soft!r}: give at least as much"
+        )
+    return limits
+
+
+def seconds_of(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:
+    """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
+    if at is None and delay == 0:
+        return 0.0
+    if at is not None:
+        if delay:
+            raise PostroomError(f"queue {queue.name!r}: give delay= or at=, not both")
+        if getattr(at, "tzinfo", None) is None:
+            raise PostroomError(
+                f"at={at!r} for queue {queue.name!r} has no time zone: write datetime.now(UTC) or, in Django,"
+                " timezone.now(), plus what is to pass"
+            )
+        delay = max(0.0, at.timestamp() - time.time())
+        if delay > MAX_DELAY:
+            raise PostroomError(f"at={at} for queue {queue.name!r} is more than a year away: give an earlier time")
+    seconds = _seconds("delay", delay, queue)
+    if seconds and queue.order is not None:
+        raise PostroomError(
+            f"queue {queue.name!r} has order_by, and a delayed event has no place in an order: "
+            "publish it when it is due"
+        )
+    if seconds and queue.unique:
+        raise PostroomError(
+            f"queue {queue.name!r} has unique_by, which compares events that wait for a worker, and a delayed event "
+            'does not wait for one yet: to run less often, give the queue a rate, such as rate="1/m"'
+        )
+    return seconds
+
+
+def _seconds(name: str, value: float | timedelta, queue: Queue[Any]) -> float:
+    seconds = value if isinstance(value, int | float) else getattr(value, "total_seconds", lambda: -1)()
+    if not 0 <= seconds <= MAX_DELAY:
+        raise PostroomError(
+            f"{name} {value!r} for queue {queue.name!r}: give seconds or a timedelta, from 0 to a year"
+        )
+    return float(seconds)
+
+
+def refuse_on_a_loop(name: str, twin: str) -> None:
+    """Raises PostroomError if an event loop runs on this thread. The message recommends awaiting ``twin`` instead."""
+    # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
+    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    if running_loop is not None and running_loop() is not None and not serving():
+        raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
+
+
+def refuse_async(name: str, twin: str, connection: Any) -> None:
+    """Raises PostroomError if the caller should await ``twin``: the connection is async, or there is none and an
+    event loop runs. A blocking connection of the caller's own may block the loop, and a listener of an async session
+    can wait without blocking it."""
+    if connection is None:
+        if (database := current().database) is None or not database.can_wait():
+            refuse_on_a_loop(name, twin)
+        return
+    from postroom.core.outbox.connection import is_async  # only programs with an outbox need this
+
+    if is_async(connection):
+        raise PostroomError(
+            f"{name} cannot use this {type(connection).__name__}, which is async: await {twin} instead"
+        )
+
+
+# Sending
+
+
+async def asend(queue: str, messages: Sequence[Message], delay: float, outbox: bool, connection: Any) -> None:
+    """Calls ``send`` from async code."""
+    if connection is None and outbox and (database := current().database) is not None:
+        await database.apublish(queue, messages, delay)
+    else:
+        await in_thread(partial(send, queue, messages, delay, outbox, None), connection, outbox)
+
+
+async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
+    """Calls a blocking function on another thread, as part of the calling task's transaction. The function receives
+    what it must pass on as ``connection``."""
+    if connection is not None:
+        from postroom.core.outbox.connection import ajoin
+
+        return await ajoin(connection, act)
+    import asyncio
+
+    call, database = partial(act, None), current().database
+    return await asyncio.to_thread(database.for_thread(call) if outbox and database is not None else call)
+
+
+def send(
+    queue: str, messages: Sequence[Message], delay: float, outbox: bool, using: str | None, connection: Any
+) -> None:
+    """Sends the messages through the transaction of ``connection`` or of the application's database, or else at
+    once."""
+    if serving() and connection is None:
+        # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
+        start(lambda: send(queue, messages, delay, outbox, using, None), "postroom-destructor")
+        raise PublishUnknown(
+            f"{len(messages)} events for queue {queue!r} are on their way, but a destructor on Postroom's own thread "
+            "cannot wait until they are published: publish outside __del__ and weakref callbacks",
+            [message.id for message in messages],
+        )
+    if connection is not None:
+        if using is not None or not outbox:
+            raise PostroomError("connection= writes to the outbox of that connection: leave out using= and outbox=")
+        from postroom.core.outbox.connection import write  # only programs with an outbox need this
+
+        surrounded(queue, messages, partial(write, connection, queue, messages, delay))
+    elif outbox and (database := current().configuration.database) is not None:
+        database.publish(queue, messages, delay, using)
+    elif using is not None:
+        raise PostroomError(
+            "using= names a database of Django's; elsewhere hand over the connection: connection=…"
+            if outbox
+            else "outbox=False publishes at once, whatever transaction is open: leave out using="
+        )
+    elif (database := current().database) is not None:
+        database.call_blocking(partial(publish_now, queue, messages, delay))
+    else:
+        publish_now(queue, messages, delay)
+
+
+def publish_now(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
+    """Calls ``deliver`` inside the extensions' ``around_publish``. Raises NotPublished or PublishUnknown."""
+    surrounded(queue, messages, partial(deliver, queue, messages, delay, waited))
+
+
+def deliver(queue: str, messages: Sequence[Message], delay: float, waited: float = 0.0) -> None:
+    """Publishes the messages and waits for the broker's confirmation. It calls no extension, because they have
+    already seen the events that come from an outbox.
+
+    ``waited`` is the part of the timeout that is used up. A tenth of the timeout always remains, and all of it if
+    there are several windows. Entries of a stream get the current time as ``published``.
+    """
+    if is_stream(queue):
+        now = time.time()
+        messages = [Message(each.id, each.body, each.headers, now) for each in messages]
+    target, whole = current().broker_for(messages)
+    seconds = whole if len(messages) > PUBLISH_WINDOW else max(whole - waited, whole / 10)
+    target.publish(queue, messages, delay, seconds)
+
+
+def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]) -> None:
+    """Calls ``send`` inside the ``around_publish`` of all extensions. Raises PostroomError if one of them has added a
+    header that no broker would carry."""
+    extensions = current().extensions.select(Extension.around_publish)
+    if not extensions:
+        send()
+        return
+    messages = list(messages)
+    with entered([partial(each.around_publish, queue, messages) for each in extensions]):
+        for message in messages:
+            check_headers(queue, message.headers)
+        send()

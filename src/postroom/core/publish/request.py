@@ -1,0 +1,142 @@
+"""``queue_json_request`` and its async variant, which publish an event and wait for its worker's reply."""
+
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from postroom.base.system.threads import ServiceThread, gate, serving
+from postroom.base.wire import headers as h
+from postroom.base.wire.message import Header, Message
+from postroom.base.wire.reply import Reply, returned
+from postroom.core.queues import registry
+from postroom.core.queues.queue import Queue
+from postroom.core.runtime.runtime import current
+from postroom.errors import NoReply, PostroomError
+
+from .publish import headers_of, message_of, refuse_on_a_loop, surrounded
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future  # only requests need it
+
+P = TypeVar("P")
+
+MAX_REQUEST_TIMEOUT = 86400.0
+
+
+def queue_json_request(
+    queue: Queue[P] | str,
+    payload: P,
+    *,
+    timeout: float = 30.0,
+    urgent: bool = False,
+    headers: Mapping[str, Header] | None = None,
+) -> Any:
+    """Publishes one event and returns what its worker's ``consume`` returned, as plain JSON values.
+
+    ``queue``, ``payload``, ``urgent`` and ``headers`` are those of ``queue_json_publish``. ``timeout`` is in seconds,
+    up to a day, and a request that has not started by then never runs. It is published at once, even in a
+    transaction.
+
+    Raises RequestFailed if the worker raised an exception, which is not retried. Raises NoReply, a TimeoutError, if
+    no reply arrives in time or the reply is lost; the request may still have run. Also raises the errors of
+    ``queue_json_publish``.
+    """
+    refuse_on_a_loop("queue_json_request", "aqueue_json_request")
+    declared, message = _request(queue, payload, timeout, urgent, headers)
+    # The broker comes first: a signal handler that publishes during the next import could not import it.
+    current().broker_for([message])
+    from concurrent.futures import Future
+
+    until = time.monotonic() + timeout
+    reply: Future[Reply] = Future()
+    outcome: list[Reply | BaseException] = []
+    answered = gate()
+
+    def settled(_: object) -> None:
+        if not reply.cancelled():
+            outcome.append(reply.exception() or reply.result())
+            answered.open()
+
+    reply.add_done_callback(settled)
+    try:
+        _publish(declared.name, message, timeout, reply)
+        # Wait at the gate and not on the future, whose lock an asynchronous exception could leave held.
+        answered.wait(until - time.monotonic())
+    finally:
+        if not outcome:
+            _abandoned.put(reply)
+    if not outcome:
+        raise _no_reply(declared.name, message, timeout)
+    if isinstance(outcome[0], BaseException):
+        raise outcome[0]
+    return returned(declared.name, outcome[0])
+
+
+async def aqueue_json_request(
+    queue: Queue[P] | str,
+    payload: P,
+    *,
+    timeout: float = 30.0,
+    urgent: bool = False,
+    headers: Mapping[str, Header] | None = None,
+) -> Any:
+    """Sends a request like ``queue_json_request``, but occupies no thread while it waits. Cancel it to stop
+    waiting."""
+    import asyncio
+    from concurrent.futures import Future
+
+    from postroom.core.runtime.worker_loop import awaited_here
+
+    declared, message = _request(queue, payload, timeout, urgent, headers)
+    reply: Future[Reply] = Future()
+    outcome: Reply | None = None
+    try:
+        async with asyncio.timeout(timeout):
+            with awaited_here():
+                await asyncio.to_thread(_publish, declared.name, message, timeout, reply)
+            outcome = await asyncio.wrap_future(reply)
+    except NoReply:
+        raise
+    except TimeoutError:
+        raise _no_reply(declared.name, message, timeout) from None
+    finally:
+        if outcome is None:
+            _abandoned.put(reply)
+    return returned(declared.name, outcome)
+
+
+def _publish(queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
+    """Publishes a request at once, also in a transaction: its reply cannot be awaited before the commit."""
+    if serving():
+        raise PostroomError(f"a destructor cannot wait for the reply to a request of queue {queue!r}")
+    broker, longest = current().broker_for([message])
+    surrounded(queue, [message], lambda: broker.request(queue, message, min(timeout, longest), reply))
+
+
+def _cancel(replies: "list[Future[Reply]]") -> None:
+    for reply in replies:
+        reply.cancel()
+
+
+_abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", _cancel, lambda: None)
+
+
+def _request(
+    queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
+) -> tuple[Queue[Any], Message]:
+    declared = registry.queue(queue)
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
+        raise PostroomError(
+            f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"
+        )
+    message = message_of(declared, payload, None, headers_of(declared, headers, urgent=urgent))
+    message.headers.pop(h.KEY, None)  # a request does not wait for earlier events of its key
+    message.headers[h.DEADLINE] = message.published + timeout
+    return declared, message
+
+
+def _no_reply(queue: str, message: Message, timeout: float) -> NoReply:
+    return NoReply(
+        f"no reply within {timeout:g} s to the request {message.id} of queue {queue!r}, which may have run: look "
+        "whether a consumer runs, or give it more time"
+    )

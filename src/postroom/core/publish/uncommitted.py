@@ -1,0 +1,20 @@
+"""Finds the events that wait for the caller's commit, so that the caller does not wait for their results."""
+
+import sys
+
+from postroom.core.runtime.database import Uncommitted
+from postroom.core.runtime.runtime import current
+
+
+def uncommitted(event_id: str) -> Uncommitted | None:
+    """Returns the publish of this event if an open transaction of Django or SQLAlchemy holds it back. The
+    transactions of a driver's own connection are not known here."""
+    database = current().database
+    found = None if database is None else database.uncommitted(event_id)
+    if found is None and "sqlalchemy" in sys.modules:
+        from postroom.core.outbox.connection import (
+            uncommitted_in_sqlalchemy,  # only programs with an outbox need this
+        )
+
+        return uncommitted_in_sqlalchemy(event_id)
+    return found

@@ -1,0 +1,419 @@
+"""``@assign_queue``, which assigns a worker to a queue and validates its options."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from enum import StrEnum
+from functools import wraps
+from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
+
+from msgspec import Struct, structs
+
+from postroom.base.system.annotations import signature, type_hint, without_metadata
+from postroom.base.wire import headers as h
+from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
+from postroom.base.wire.message import Headers
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError
+
+from . import class_attributes
+from .declaring import SourceLine, declares, expect, here, refuse
+from .queue import Queue
+from .retry_rule import RetryRule, check_rules
+from .schedule_times import Missed, Schedule, Tick, schedule_of
+from .worker import BatchWorker, Worker
+
+W = TypeVar("W", bound=Callable[..., Any])
+
+DEFAULT_TIMEOUT = 300.0
+
+
+class WorkerKind(StrEnum):
+    """What a queue is assigned to: a ``Worker``, a ``BatchWorker``, a plain function, an async function or
+    ``Worker``, or an async ``BatchWorker``."""
+
+    WORKER = "worker"
+    BATCH = "batch"
+    FUNCTION = "function"
+    ASYNC = "async"
+    ASYNC_BATCH = "async batch"
+
+    @property
+    def is_async(self) -> bool:
+        return self in _ASYNC_KINDS
+
+    @property
+    def is_batch(self) -> bool:
+        return self in _BATCH_KINDS
+
+
+_ASYNC_KINDS = frozenset((WorkerKind.ASYNC, WorkerKind.ASYNC_BATCH))
+_BATCH_KINDS = frozenset((WorkerKind.BATCH, WorkerKind.ASYNC_BATCH))
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """The options of ``assign_queue`` that say how a worker is run. A consumer gets them as MessagePack."""
+
+    timeout: float | None = DEFAULT_TIMEOUT
+    concurrency: int | None = None
+    processes: int | None = None
+    dedicated: bool = False
+    prefetch: int | None = None
+    batch_size: int = 100
+    batch_seconds: float = 1.0
+    recycle_events: int | None = None
+    recycle_memory: int | None = None
+    once: bool = False
+    using: str | None = None
+    keep_results: float | None = None
+    burst: tuple[float, float] = (120.0, 240.0)
+    steady: tuple[float, float] = (30.0, 60.0)
+
+
+class Assignment(Struct, frozen=True):
+    """A worker and how it is run. ``extensions`` names the built-in extensions that it needs. ``companions`` are
+    queues that a consumer of this one serves too. If jobs share the queue, ``jobs`` has their own assignments.
+    ``options`` then covers them all, and ``target`` calls the one that the event names."""
+
+    queue: Queue[Any]
+    target: Any
+    kind: WorkerKind
+    options: Options
+    retry_rules: Mapping[type[Exception], RetryRule]
+    place: SourceLine
+    schedule: Schedule | None = None
+    extensions: tuple[str, ...] = ()
+    companions: tuple[str, ...] = ()
+    jobs: "Mapping[str, Assignment]" = {}
+
+    def for_event(self, headers: Headers) -> "Assignment":
+        """Returns the assignment of the event's job if the queue is shared and knows it, and otherwise this one."""
+        return self.jobs.get(h.name_of(headers), self) if self.jobs else self
+
+    @property
+    def where(self) -> str:
+        """The worker's full name, for messages."""
+        return f"{self.target.__module__}.{self.target.__qualname__}"
+
+
+class _OtherOptions(Options, frozen=True, kw_only=True):
+    """Adds the options that are not sent to the consumer in this form."""
+
+    every: "str | float | timedelta | Schedule | None" = None
+    missed: Missed = "latest"
+    retry_rules: Mapping[type[Exception], RetryRule] | None = None
+
+
+class AssignQueue(_OtherOptions, frozen=True):
+    """Assigns the decorated worker to ``queue``, which is a Queue or a name.
+
+    The worker is a ``Worker`` or ``BatchWorker`` subclass, or a function of one event. Each may be async. If only a
+    name is given, the payload type is read from the worker's annotation.
+
+    - ``timeout``: seconds that one ``consume`` may take, or None. Then ``TimeLimitReached`` is raised in it, and
+      8 seconds later its process is killed.
+    - ``concurrency``: how many events one executor runs at once, on threads or, for async workers, as tasks.
+    - ``processes``: how many executors run the worker. Both are 1 by default. In the shared pool of ``process_queue
+      --processes``, their product is an upper bound, and a queue that declares neither may use the whole pool.
+    - ``dedicated``: the queue gets its own executor, and its own program in the files of ``postroom deploy``.
+    - ``prefetch``: how many events a consumer holds. The default is about one second's work.
+    - ``batch_size``, ``batch_seconds``: a batch runs when it is full, or when its oldest event has waited this long.
+    - ``recycle_events``, ``recycle_memory``: the executor is replaced after this many events, or bytes of memory.
+    - ``burst``, ``steady``: the warning and critical thresholds of ``postroom check queues``, in seconds of estimated
+      drain time. ``burst`` applies soon after the queue was empty, and ``steady`` later.
+    - ``every``: a schedule on which the worker gets a ``Tick``: ``"5m"`` (s, m, h, d), seconds, a timedelta, or
+      ``cron("0 7 * * *", timezone="Europe/Berlin")``. Each time has one event, however many consumers run. Only after
+      a crash may it be published twice, with the same id.
+    - ``missed``: what is published for the times when no consumer ran: an event for the ``"latest"``, one for
+      ``"all"`` of them (up to 1,000), or ``"none"``.
+    - ``retry_rules``: overrides the queue's ``max_attempts`` and ``backoff`` for certain exceptions and their
+      subclasses. ``{InvalidAddress: RetryRule(max_attempts=1)}`` buries the event at once.
+    - ``keep_results``: seconds for which ``event_status`` knows the worker's result, which must be JSON, or why the
+      event was buried. Results are stored in the broker, or with RabbitMQ in the application's database.
+    - ``once``: deduplicates events by their id, in a database of Django or SQLAlchemy. See below.
+    - ``using``: the name of the database for ``once``, if it is not the application's default one.
+    - ``enabled``: False declares the queue without this worker.
+
+    A worker class may set options as in Zulip: ``MAX_CONSUME_SECONDS``, ``PREFETCH``, ``batch_size`` and
+    ``sleep_delay``. The options given here win.
+
+    With ``once``, ``consume`` runs in a transaction that first records the event's id, and an event with a known id
+    is acknowledged without running. So its writes to *that database*, and its publishes, take effect exactly once,
+    however often the event is delivered. An exception rolls the record back too, so retries, halves of a batch and
+    requeued dead letters do run. This does not cover emails, files, other databases or calls to other services;
+    callbacks after the commit, which run at most once; an event that is published under two ids; or an id that
+    returns after more than 7 days. On SQLite the transaction locks the database while ``consume`` runs, and web
+    requests that write fail after 5 seconds, so do slow work in another worker. An async worker can use ``once`` with
+    SQLAlchemy, but not with Django, which has no async transactions. Requests are refused.
+
+    Raises DeclarationError.
+    """
+
+    called: ClassVar[str] = "assign_queue"
+
+    queue: Queue[Any] | str
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.queue, Queue | str):
+            # Mostly the worker itself, under an ``@assign_queue`` without parentheses.
+            name = getattr(self.queue, "__qualname__", repr(self.queue))
+            why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
+            refuse(DeclarationError(f"{why}with a Queue or the name of one"), here())
+
+    def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
+        place = here()
+        if isinstance(self.queue, Queue | str):
+            try:
+                _add(assignment_of(self, target, place, extensions, companions))
+            except DeclarationError as error:
+                refuse(error, place)
+        return target
+
+
+class AssignWorker(AssignQueue, frozen=True):
+    __doc__ = AssignQueue.__doc__
+
+    enabled: bool = True
+    is_test_queue: bool = False
+
+    def __call__(self, target: W) -> W:
+        if not isinstance(self.queue, Queue | str):
+            return target
+        name = self.queue.name if isinstance(self.queue, Queue) else self.queue
+        try:
+            if self.is_test_queue:
+                raise DeclarationError(
+                    f"queue {name!r}: Postroom has no test queues, because --all runs every worker; instead of"
+                    " is_test_queue, pass enabled= with a setting that is true only in tests"
+                )
+            class_attributes.complete(target, name)
+            if self.enabled:
+                return self._register(target)
+            _queue_for(self.queue, target)  # publishers may still use it
+        except DeclarationError as error:
+            refuse(error, here())
+        return target
+
+
+def _with_class_attributes(declare: W) -> W:
+    """Wraps ``AssignWorker``, so that a worker class's attributes supply the options that the caller has left out."""
+
+    @wraps(declare, updated=())
+    def declaring(*given: Any, **options: Any) -> Callable[[Any], Any]:
+        declaration = declare(*given, **options)
+
+        def decorate(target: Any) -> Any:
+            more = class_attributes.options_of(target, options)
+            return (structs.replace(declaration, **more) if more else declaration)(target)
+
+        return decorate
+
+    return cast(W, declaring)
+
+
+assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
+
+
+def assignment_of(
+    given: AssignQueue,
+    target: Any,
+    place: SourceLine,
+    extensions: tuple[str, ...] = (),
+    companions: tuple[str, ...] = (),
+) -> Assignment:
+    """Validates a declaration, without registering it. Raises DeclarationError."""
+    kind = _kind(target)
+    queue = _queue_for(given.queue, target)
+    _check(queue.name, kind, given)
+    rules = {} if given.retry_rules is None else given.retry_rules
+    check_rules(queue.name, rules)
+    if queue.order is not None and kind.is_batch:
+        raise DeclarationError(
+            f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
+            "use a Worker, or a function"
+        )
+    if queue.throttle is not None and kind.is_batch:
+        raise DeclarationError(
+            f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, or a "
+            "function"
+        )
+    if queue.unique and given.once:
+        raise DeclarationError(
+            f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
+            "could have replaced another that must run. Use one of the two"
+        )
+    options = Options(**{name: getattr(given, name) for name in Options.__struct_fields__})
+    schedule = None if given.every is None else _schedule(queue, given.every, given.missed)
+    if options.once:
+        extensions += ("once",)
+    if options.keep_results is not None:
+        extensions += ("results",)
+    return Assignment(queue, target, kind, options, rules, place, schedule, extensions, companions)
+
+
+def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
+    try:
+        schedule = schedule_of(every, missed)
+    except DeclarationError as error:
+        raise DeclarationError(f"queue {queue.name!r}: {error}") from None
+    if queue.payload not in (Any, Tick):
+        raise DeclarationError(
+            f"queue {queue.name!r} carries {name_of(queue.payload)}, and a schedule publishes Tick: give the schedule"
+            " a queue of its own, whose worker publishes here"
+        )
+    if queue.order is not None:
+        raise DeclarationError(f"queue {queue.name!r} has order_by, and the events of a schedule have no key")
+    return schedule
+
+
+def _add(assignment: Assignment) -> None:
+    name = assignment.queue.name
+    assigned = current().registry.assignments
+    known = assigned.get(name)
+    if known is not None and known.place.conflicts_with(assignment.place):
+        raise DeclarationError(
+            f"queue {name!r} has a worker already, {known.where} at {known.place}; "
+            f"{assignment.where} at {assignment.place} cannot be another"
+        )
+    assigned[name] = assignment
+
+
+def _kind(target: Any) -> WorkerKind:
+    if inspect.isclass(target) and issubclass(target, Worker | BatchWorker):
+        return _kind_of_class(target)
+    if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
+        raise DeclarationError(f"{target.__qualname__} is a generator: called, it would run nothing; drop its yield")
+    if inspect.iscoroutinefunction(target):
+        return WorkerKind.ASYNC
+    if inspect.isfunction(target):
+        return WorkerKind.FUNCTION
+    raise DeclarationError(
+        f"{target!r} cannot be assigned a queue: it must be a Worker or BatchWorker subclass, or a function"
+    )
+
+
+def _kind_of_class(target: type) -> WorkerKind:
+    name = "consume" if issubclass(target, Worker) else "consume_batch"
+    consume = getattr(target, name)
+    if inspect.isabstract(target):
+        missing = ", ".join(sorted(target.__abstractmethods__))  # type: ignore[attr-defined]
+        raise DeclarationError(f"{target.__qualname__} cannot be assigned a queue: it does not define {missing}")
+    if inspect.isgeneratorfunction(consume) or inspect.isasyncgenfunction(consume):
+        raise DeclarationError(
+            f"{target.__qualname__}.{name} is a generator: called, it would run nothing; drop its yield"
+        )
+    if inspect.isfunction(inspect.getattr_static(target, name)):
+        _check_arguments(consume, None, None)
+    if inspect.iscoroutinefunction(consume):
+        return WorkerKind.ASYNC if name == "consume" else WorkerKind.ASYNC_BATCH
+    for hook in ("start", "stop"):
+        if inspect.iscoroutinefunction(getattr(target, hook)):
+            raise DeclarationError(
+                f"{target.__qualname__}.{hook} is async, and {name} is not: make {name} async too, or {hook} plain"
+            )
+    return WorkerKind.WORKER if name == "consume" else WorkerKind.BATCH
+
+
+def _check_arguments(called: Any, *event: None) -> None:
+    """Raises DeclarationError unless the function accepts exactly these positional arguments."""
+    # A decorator may supply the other arguments of the function that it wraps.
+    declared = signature(called, follow_wrapped=False)
+    try:
+        declared.bind(*event)
+    except TypeError:
+        names = ", ".join(declared.parameters)
+        instead = (
+            "write @flow above a function that takes a Run"
+            if "run" in declared.parameters
+            else "if you need several values, publish a dataclass"
+        )
+        raise DeclarationError(
+            f"{called.__qualname__}({names}) cannot be a worker, because that is called with one argument, the "
+            f"event's payload; {instead}"
+        ) from None
+
+
+def _queue_for(queue: Queue[Any] | str, target: Any) -> Queue[Any]:
+    """Returns the worker's queue, and declares it if only a new name is given. Raises DeclarationError if the payload
+    types of queue and worker differ."""
+    wanted = _payload_type(target)
+    known: Queue[Any] | None = current().registry.queues.get(queue) if isinstance(queue, str) else queue
+    if known is None or (isinstance(queue, str) and not known.place.conflicts_with(here())):
+        return Queue(str(queue), wanted)
+    if known.payload is Any:
+        known.codec = Codec(wanted)
+        for key in (known.order, known.counted_by):
+            if key is not None:
+                key.check(wanted)
+    elif wanted is not Any and without_metadata(wanted) != without_metadata(known.payload):
+        raise DeclarationError(
+            f"{target.__qualname__} consumes {wanted!r}, but queue {known.name!r} carries {known.payload!r}"
+        )
+    return known
+
+
+def _payload_type(target: Any) -> Any:
+    """Returns the payload type in the worker's annotations, or Any."""
+    if not inspect.isclass(target):
+        _check_arguments(target, None)
+        first = next(iter(signature(target).parameters), "")
+        try:
+            annotated = type_hint(target, first, include_extras=True)
+        except NameError as error:
+            raise DeclarationError(
+                f"what {target.__qualname__} consumes cannot be read from its annotations: {error}; they are read "
+                "when it is assigned, so what they name must be imported, not for type checkers alone"
+            ) from error
+        # The metadata of a pydantic type, such as the discriminator of a union, says how to decode it.
+        return annotated if mentions_pydantic(annotated) else without_metadata(annotated)
+    for cls in target.__mro__:
+        for base in getattr(cls, "__orig_bases__", ()):
+            if get_origin(base) in (Worker, BatchWorker):
+                payload = get_args(base)[0]
+                return Any if isinstance(payload, TypeVar) else payload
+    return Any
+
+
+def _check(name: str, kind: WorkerKind, options: Options) -> None:
+    for option, value, kinds in (
+        ("concurrency", options.concurrency, int | None),
+        ("processes", options.processes, int | None),
+        ("batch_size", options.batch_size, int),
+        ("prefetch", options.prefetch, int | None),
+        ("recycle_events", options.recycle_events, int | None),
+        ("recycle_memory", options.recycle_memory, int | None),
+    ):
+        expect(name, option, value, kinds, "a whole number", least=1)
+    expect(name, "timeout", options.timeout, int | float | None, "seconds, such as 30, or None")
+    expect(name, "batch_seconds", options.batch_seconds, int | float, "seconds, such as 1")
+    expect(name, "dedicated", options.dedicated, bool, "True or False")
+    expect(name, "once", options.once, bool, "True or False")
+    expect(name, "using", options.using, str | None, "the alias of a database")
+    expect(name, "keep_results", options.keep_results, int | float | None, "seconds, such as 86400, or None")
+    for option in Options.__struct_fields__:
+        # Python counts True as a number, but the consumer would refuse it when it reads the declaration.
+        if isinstance(value := getattr(options, option), bool) and option not in ("dedicated", "once"):
+            unit = "seconds, such as 86400" if option == "keep_results" else "a number"
+            raise DeclarationError(f"queue {name!r}: {option} is {value}; give {unit}")
+    if options.keep_results is not None and not options.keep_results > 0:
+        raise DeclarationError(f"queue {name!r}: keep_results is {options.keep_results} s; give more than 0, or None")
+    if kind.is_batch and options.keep_results is not None:
+        raise DeclarationError(f"queue {name!r}: a batch worker returns nothing for keep_results; use a Worker")
+    if options.timeout is not None and not options.timeout > 0:
+        raise DeclarationError(f"queue {name!r}: timeout is {options.timeout} s; give more than 0, or None")
+    for option, bounds in (("burst", options.burst), ("steady", options.steady)):
+        numbers = isinstance(bounds, tuple | list) and all(isinstance(each, int | float) for each in bounds)
+        if not numbers or len(bounds) != 2 or not 0 <= bounds[0] <= bounds[1]:
+            raise DeclarationError(
+                f"queue {name!r}: {option} is {bounds!r}; give seconds for a warning, and more for critical"
+            )
+    if not 0 <= options.batch_seconds <= 3600:
+        raise DeclarationError(f"queue {name!r}: batch_seconds is {options.batch_seconds}; give 0 to 3600")
+    if options.batch_size > 10_000 or (options.concurrency or 1) > 1000 or (options.processes or 1) > 256:
+        raise DeclarationError(f"queue {name!r}: batch_size is at most 10000, concurrency 1000 and processes 256")
+    if kind.is_batch and (options.concurrency or 1) > 1:
+        raise DeclarationError(f"queue {name!r}: a batch worker runs one batch at a time; use processes")
+    if kind.is_batch and options.prefetch is not None and options.prefetch < options.batch_size:
+        raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
+    if options.using is not None and not options.once:
+        raise DeclarationError(f"queue {name!r}: using={options.using!r} says where once=True records; give both")

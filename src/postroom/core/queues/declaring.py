@@ -1,0 +1,125 @@
+"""Records the source line of a declaration, and reports invalid declarations."""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import wraps
+from types import ModuleType, UnionType
+from typing import Any, Final, TypeVar, cast
+
+from msgspec import Struct
+
+from postroom.base.system.annotations import signature
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError
+
+_DECLARE: Final = (
+    "postroom.queues.",
+    "postroom.extensions.flow",
+    "postroom.extensions.job",
+    "postroom.extensions.shared_queue",
+)
+
+
+class SourceLine(Struct, frozen=True, eq=False):
+    """A source line of the application. ``module`` is None if the code was not run by an import."""
+
+    file: str
+    line: int
+    module: ModuleType | None
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}"
+
+    def conflicts_with(self, later: "SourceLine") -> bool:
+        """Returns whether a ``later`` declaration of the same name conflicts with the one at this line. It does not
+        if this line's import has failed, or if the same line runs again because its module is imported a second
+        time."""
+        if self.module is None:
+            return True
+        if sys.modules.get(self.module.__name__) is not self.module:
+            return False
+        same_line = self.line == later.line and os.path.realpath(self.file) == os.path.realpath(later.file)
+        return later.module is self.module or not same_line
+
+
+def here() -> SourceLine:
+    """Returns the application's line that is making the current declaration."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_DECLARE):
+        frame = frame.f_back
+    module = sys.modules.get(frame.f_globals.get("__name__", ""))
+    imported = module is not None and module.__dict__ is frame.f_globals
+    return SourceLine(frame.f_code.co_filename, frame.f_lineno, module if imported else None)
+
+
+def expect(
+    queue: str, option: str, value: object, kinds: type | UnionType, wanted: str, least: float | None = None
+) -> None:
+    """Raises DeclarationError for a value of another type, such as text where a number belongs, and for a number
+    below ``least``."""
+    if not isinstance(value, kinds):
+        raise DeclarationError(f"queue {queue!r}: {option} is {value!r}; give {wanted}")
+    if least is not None and isinstance(value, int | float) and not value >= least:
+        raise DeclarationError(f"queue {queue!r}: {option} is {value}, it must be at least {least}")
+
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_options: dict[str, frozenset[str]] = {}
+"""The options of each declaring function, such as ``Queue`` and ``assign_queue``, by its name."""
+
+
+def declares(what: str) -> Callable[[F], F]:
+    """Decorates the declaring function whose public name is ``what``. If it is given an option that belongs to
+    another declaring function or to another task queue, the error says what to write."""
+
+    def decorate(declare: F) -> F:
+        own = _options[what] = frozenset(signature(declare).parameters)
+
+        @wraps(declare, updated=())
+        def declaring(*given: Any, **options: Any) -> Any:
+            for option in options.keys() - own:
+                if hint := _hint(what, option, options[option]):
+                    del options[option]
+                    refuse(DeclarationError(f"{what} has no option {option}{hint}"), here())
+            return declare(*given, **options)
+
+        return cast(F, declaring)
+
+    return decorate
+
+
+def _hint(what: str, option: str, value: object) -> str | None:
+    """Returns the end of the error for an option that ``what`` lacks, or None if nothing is known about it."""
+    from postroom.base.text.guesses import caveat, option_hint, our_option, spelling_of_option  # for mistakes only
+
+    ours, own = our_option(option) or option, _options[what]
+    if ours == "name" and "queue" in own:
+        return f": give the name first, as in @{what}({value!r:.80})"
+    other = next((other for other, its in _options.items() if ours in its), None)
+    if other is None or ours in own or (ours == "queue" and option != ours):
+        return option_hint(option, own) if spelling_of_option(option) else None
+    given = f"{ours}={value!r:.80}" if ours == option else f"{ours}=…"
+    or_job = f", or to @job(queue=…, {given})" if what == "Queue" else ""
+    return f": that belongs to {other}(…, {given}){or_job}{caveat(option)}"
+
+
+def name_after(worker: Any, function: Callable[..., Any]) -> None:
+    """Gives a generated worker the name of the application's function. Unlike ``functools.wraps``, it leaves the
+    worker's own signature, from which its payload is read."""
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(worker, attribute, getattr(function, attribute))
+
+
+def refuse(error: DeclarationError, place: SourceLine) -> None:
+    """Raises the error, or stores it if this process collects wrong declarations."""
+    errors = current().registry.errors
+    if errors is None:
+        raise error
+    errors.append((error, place))
+
+
+def raise_collected() -> None:
+    for error, _ in current().registry.errors or ():
+        raise error

@@ -1,0 +1,139 @@
+"""Imports an application, so that its declarations fill the registry."""
+
+import importlib
+import importlib.util
+import inspect
+import pkgutil
+import re
+import sys
+from collections.abc import Iterable
+from types import ModuleType
+from typing import Any, Final
+
+from postroom.base.settings import CELERY_PREFIX, DJANGO
+from postroom.base.system.annotations import signature
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError, did_you_mean
+
+NAME_THE_FACTORY: Final = "If the application has a factory, name it, as in --app shop:create_app"
+"""The advice in errors about something that an app factory may not have set up yet."""
+
+_created: dict[tuple[ModuleType, str], object] = {}
+"""The applications that factories have returned. A command may load its application several times."""
+
+
+def load(app: str, calls_factory: bool = True) -> ModuleType:
+    """Imports and returns the module ``app``. Also imports its submodules ``queues`` and ``workers``, if they exist,
+    and those that ``job_modules`` finds.
+
+    ``app`` may name an object in the module, as ``shop:app`` and ``shop:create_app()`` do. If that is an application
+    factory, it is called once, before the submodules are imported.
+
+    Raises DeclarationError if there is no such module or object. The application's own errors pass through.
+    """
+    name, _, target = ("postroom.django.project" if app == DJANGO else app).partition(":")
+    try:
+        spec = importlib.util.find_spec(name) if name else None
+    except ModuleNotFoundError as error:
+        if error.name is None or not name.startswith(error.name):
+            raise
+        spec = None
+    if spec is None:
+        meant = name.removesuffix(".py").replace("/", ".")
+        hint = "is --app right, and the folder?" if meant == name else f"did you mean {meant + app[len(name) :]!r}?"
+        raise DeclarationError(f"there is no module {name!r} to import; {hint}")
+    module = importlib.import_module(name)
+    if target and calls_factory and (module, target) not in _created:
+        _created[module, target] = _application(module, target)
+    if hasattr(module, "__path__"):
+        for submodule in ("queues", "workers"):
+            load_submodule(name, submodule)
+        for each in job_modules([name]):
+            importlib.import_module(each)
+    load_celery()
+    return module
+
+
+def load_configured() -> None:
+    """Imports the application that the settings name, if they name one. A factory is not called, because the web
+    server or the test has called it with arguments of its own."""
+    app = current().configuration.app()
+    if app is not None:
+        load(app, calls_factory=False)
+    load_celery()
+
+
+def load_celery() -> None:
+    """Imports the Celery application that the settings name, if they name one, and declares its queues."""
+    name = current().configuration.celery()
+    if name is None:
+        return
+    if importlib.util.find_spec("celery") is None:
+        raise DeclarationError(
+            f"the setting celery is {name!r}, but Celery is missing: pip install 'postroom[celery]'"
+        )
+    importlib.import_module("postroom.celery.application").load(name)
+
+
+def celery_queue(name: str) -> str:
+    """Returns the name of the queue that stands for Celery's queue ``name``. A character that Postroom does not allow
+    there is replaced by its code, so ``mail:eu`` becomes ``celery.mail-3a-eu``."""
+    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _code_of, name, flags=re.ASCII)
+
+
+def _code_of(character: re.Match[str]) -> str:
+    return f"-{character[0].encode().hex()}-"
+
+
+def _application(module: ModuleType, target: str) -> object:
+    """Returns the object that ``target`` names in the module, or what it returns if it is a factory."""
+    path, parenthesis, _ = target.partition("(")
+    found: Any = module
+    for name in path.split("."):
+        if not hasattr(found, name):
+            raise DeclarationError(f"module {module.__name__!r} has no {path!r}{did_you_mean(name, dir(found))}")
+        found = getattr(found, name)
+    if not parenthesis and (not inspect.isfunction(found) or inspect.iscoroutinefunction(found)):
+        return found
+    arguments, keywords = _arguments(target) if parenthesis else ([], {})
+    try:
+        signature(found).bind(*arguments, **keywords)
+    except TypeError as error:
+        raise DeclarationError(f"{module.__name__}:{target} cannot be called as a factory: {error}") from None
+    return found(*arguments, **keywords)
+
+
+def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
+    import ast
+
+    try:
+        parsed: Any = ast.parse(call, mode="eval").body
+        keywords = {each.arg: ast.literal_eval(each.value) for each in parsed.keywords}
+        return [ast.literal_eval(each) for each in parsed.args], keywords
+    except (SyntaxError, ValueError, AttributeError):
+        raise DeclarationError(f"{call} is not a call with literal arguments, such as create_app('live')") from None
+
+
+def load_submodule(package: str, name: str) -> None:
+    """Imports ``package.name`` if it exists. If it is a package, also imports every module in it."""
+    full = f"{package}.{name}"
+    if importlib.util.find_spec(full) is None:
+        return
+    module = importlib.import_module(full)
+    for submodule in pkgutil.iter_modules(getattr(module, "__path__", ())):
+        importlib.import_module(f"{full}.{submodule.name}")
+
+
+def job_modules(packages: Iterable[str]) -> list[str]:
+    """Returns the modules ``jobs`` and ``tasks`` of these imported packages, and the modules at any depth below
+    them, if they declare something of Postroom's. That is read from their source, because such a module may as well
+    belong to another task queue, or be a script."""
+    names = [f"{package}.{name}" for package in packages for name in ("jobs", "tasks")]
+    existing = [name for name in names if name in sys.modules or importlib.util.find_spec(name)]
+    if not existing:
+        return []
+    from .module_source import Sources  # late, because most processes do without it
+
+    found = filter(None, map(Sources().find, existing))
+    modules = [each for module in found for each in (module, *module.descendants(with_folders=True))]
+    return [each.name for each in modules if each.declares()]

@@ -1,0 +1,132 @@
+"""``lifespan``: resources that a process opens before its first event, and closes after its last."""
+
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from postroom.base.system.annotations import signature
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError
+
+from . import asgi_lifespan
+from .declaring import here
+from .generators import is_a, managers_of, name_of
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+T = TypeVar("T")
+
+START_TIMEOUT = 60.0
+
+
+class Lifespan(Generic[T]):
+    """A declared lifespan. Workers read what it has yielded from ``state``."""
+
+    def __init__(self, name: str, create: Callable[[], Any], is_async: bool, timeout: float) -> None:
+        self.name = name
+        self.is_async = is_async
+        self.timeout = timeout
+        self._create = create
+        self._runs: dict[object, tuple[T, AbstractEventLoop | None]] = {}
+
+    @property
+    def state(self) -> T:
+        """What the lifespan has yielded. Raises LookupError unless it is running in this process."""
+        for state, _ in reversed(list(self._runs.values())):
+            return state
+        raise LookupError(
+            f"the lifespan {self.name} is not running here: it runs in the processes of workers, and in tests during "
+            "drain(), if it was declared when the application was imported"
+        )
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._runs)
+
+    @property
+    def loop(self) -> "AbstractEventLoop | None":
+        """The event loop on which the lifespan is running, if any."""
+        return next((loop for _, loop in reversed(list(self._runs.values()))), None)
+
+    @contextmanager
+    def run(self) -> Iterator[None]:
+        """Runs a lifespan that is not async."""
+        with self._create() as state, self._running(state):
+            yield
+
+    @asynccontextmanager
+    async def arun(self) -> AsyncIterator[None]:
+        """Runs an async lifespan."""
+        async with self._create() as state:
+            with self._running(state):
+                yield
+
+    @contextmanager
+    def _running(self, state: T) -> Iterator[None]:
+        run, loop = object(), None
+        if self.is_async:
+            import asyncio
+
+            loop = asyncio._get_running_loop()
+        self._runs[run] = state, loop
+        try:
+            yield
+        finally:
+            del self._runs[run]
+
+
+@overload
+def lifespan(source: Callable[[], AbstractAsyncContextManager[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+@overload
+def lifespan(source: Callable[[], AbstractContextManager[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+@overload
+def lifespan(source: Callable[[], AsyncIterator[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+@overload
+def lifespan(source: Callable[[], Iterator[T]], /, *, timeout: float = ...) -> Lifespan[T]: ...
+@overload
+def lifespan(
+    source: Callable[[Any, Any, Any], Awaitable[None]], /, *, timeout: float = ...
+) -> Lifespan[dict[str, Any]]: ...
+def lifespan(source: Callable[..., Any], /, *, timeout: float = START_TIMEOUT) -> Lifespan[Any]:
+    """Declares resources that each process of workers opens before its first event, and closes at a normal stop.
+
+    ``source`` is a generator function without arguments that yields once, plain or async, or a function that returns
+    an async context manager, or an ASGI application, whose own lifespan is then used. An async one runs on the event
+    loop of the async workers, and a plain one on the main thread. The result's ``state`` is what it has yielded.
+
+    If its start raises, or takes more than ``timeout`` seconds, the process takes no events and is started again.
+    If the same line declares it again, as an application factory does, the later declaration replaces the earlier.
+
+    Raises DeclarationError.
+    """
+    name = name_of(source)
+    if not isinstance(timeout, int | float) or not 0 < timeout <= 86400:
+        raise DeclarationError(f"the timeout of the lifespan {name} is {timeout!r}; give seconds, such as 60")
+    declared: Lifespan[Any]
+    if _takes(source, 0):
+        create = managers_of(source, "lifespan")
+        is_plain = is_a(inspect.isgeneratorfunction, source) or (
+            hasattr(source, "__enter__") and not hasattr(source, "__aenter__")
+        )
+        declared = Lifespan(name, create, not is_plain, timeout)
+    elif _takes(source, 3):
+        declared = Lifespan(name, partial(asgi_lifespan.run, source), True, timeout)
+        asgi_lifespan.observe(source, declared._running)
+    else:
+        raise DeclarationError(
+            f"{name} cannot be a lifespan: give a generator function without arguments, or an ASGI application. To "
+            "use the lifespan of FastAPI, give the application itself: lifespan(app)"
+        )
+    current().registry.lifespans[f"{here()} {name}"] = declared
+    return declared
+
+
+def _takes(function: Any, arguments: int) -> bool:
+    try:
+        signature(function).bind(*[None] * arguments)
+    except (TypeError, ValueError):
+        return False
+    return True

@@ -1,0 +1,114 @@
+"""``around_consume`` and ``around_publish``: the application's middleware, as generator functions that yield once.
+
+    @around_consume
+    def timed(queue: str, events: tuple[Event, ...]) -> Iterator[None]:
+        start = monotonic()
+        yield
+        log(queue, monotonic() - start)
+
+Each decorator installs an extension. The first one that is installed is the outermost.
+"""
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, TypeVar
+
+from postroom.base.wire.event import Event
+from postroom.base.wire.message import Message
+from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.extension import Extension, Handler
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError
+
+from .generators import is_a, managers_of, name_of
+
+AroundConsume = Callable[[str, tuple[Event, ...]], Iterator[None]]
+AsyncAroundConsume = Callable[[str, tuple[Event, ...]], AsyncIterator[None]]
+AroundPublish = Callable[[str, list[Message]], Iterator[None]]
+
+F = TypeVar("F", bound=AroundConsume | AsyncAroundConsume)
+
+
+def around_consume(function: F) -> F:
+    """Runs ``function(queue, events)`` around every consume in this process; a batch is one consume. What the worker
+    raises is raised at the ``yield``.
+
+    An async generator runs on the event loop of the async workers, also around a worker that is not async. Raises
+    DeclarationError for an async function without ``yield``."""
+    kind = _AsyncConsumeMiddleware if is_a(inspect.isasyncgenfunction, function) else ConsumeMiddleware
+    current().extensions.install(kind(function))
+    return function
+
+
+def around_publish(function: AroundPublish) -> AroundPublish:
+    """Runs ``function(queue, messages)`` around every publish in this process. It may add headers. Raises
+    DeclarationError if it is async."""
+    if is_a(inspect.isasyncgenfunction, function) or is_a(inspect.iscoroutinefunction, function):
+        raise DeclarationError(
+            f"around_publish takes a plain generator function, and {name_of(function)} is async: it also runs where "
+            "there is no event loop, so remove the async"
+        )
+    current().extensions.install(_PublishMiddleware(function))
+    return function
+
+
+class ConsumeMiddleware(Extension):
+    """Wraps every worker in a generator function."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._enter = managers_of(function, "around_consume")
+
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Runs the handler inside the generator function. If the function swallows an exception, the attempt of a
+        synchronous worker still fails, but that of an async worker succeeds."""
+        enter = self._enter
+
+        def surrounded(attempt: Attempt) -> Any:
+            with enter(queue, attempt.events):
+                try:
+                    return handler(attempt)
+                except BaseException as error:
+                    caught = error
+                    raise
+            raise caught
+
+        async def surrounded_async(attempt: Attempt) -> Any:
+            with enter(queue, attempt.events):
+                return await handler(attempt)
+
+        return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
+
+
+class _AsyncConsumeMiddleware(ConsumeMiddleware):
+    def wrap(self, queue: str, handler: Handler) -> Handler:
+        """Runs the handler inside the async generator. If that swallows an exception, the attempt still fails. A
+        synchronous worker stays on its thread, and sees the context variables that the generator has set."""
+        from postroom.core.runtime.worker_loop import OnLoop  # a process that only publishes does not need it
+
+        enter = self._enter
+
+        def surrounded(attempt: Attempt) -> Any:
+            middleware = OnLoop(partial(enter, queue, attempt.events))
+            with middleware:
+                return middleware.context.run(handler, attempt)
+
+        async def surrounded_async(attempt: Attempt) -> Any:
+            async with enter(queue, attempt.events):
+                try:
+                    return await handler(attempt)
+                except BaseException as error:
+                    caught = error
+                    raise
+            raise caught
+
+        return surrounded_async if inspect.iscoroutinefunction(handler) else surrounded
+
+
+class _PublishMiddleware(Extension):
+    def __init__(self, function: AroundPublish) -> None:
+        self._enter: Callable[..., AbstractContextManager[object]] = managers_of(function, "around_publish")
+
+    def around_publish(self, queue: str, messages: list[Message]) -> AbstractContextManager[object]:
+        return self._enter(queue, messages)

@@ -1,0 +1,373 @@
+"""``Queue``, which declares a queue's name, its payload type, its retries and its limits."""
+
+import copy
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    NoReturn,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    is_typeddict,
+    overload,
+)
+
+from msgspec import Struct
+
+from postroom.base.system.annotations import field_names
+from postroom.base.wire.codec import Codec
+from postroom.base.wire.message import MAX_BODY_BYTES
+from postroom.core.runtime.runtime import current
+from postroom.errors import DeclarationError, WrongPayload, did_you_mean
+
+from .declaring import SourceLine, declares, expect, here, refuse
+from .schedule_times import UNIT_SECONDS
+
+P = TypeVar("P")
+
+STEPS_SUFFIX: Final = ".steps"
+"""Appended to the name of a flow's queue to name the queue of its parallel steps."""
+SIGNALS_SUFFIX: Final = ".signals"
+"""Appended to the name of a flow's queue to name the queue of its notifications, timeouts and cancellations."""
+
+MAX_KEY_BYTES: Final = 255
+"""Bytes in UTF-8. A longer key is replaced by its hash."""
+
+MAX_SEARCH_FIELDS: Final = 10
+
+
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
+_RATE: Final = re.compile(r"(\d+)/(s|m|h|d)")
+
+
+class Throttle(Struct, frozen=True):
+    """A queue's limits across all machines. ``at_once`` is how many events may run at the same time, and ``interval``
+    is the seconds between two starts; 0 means no limit. With ``by_key``, the limits apply to each key separately.
+    With ``unique``, only one of a key's waiting events runs."""
+
+    at_once: int = 0
+    interval: float = 0.0
+    by_key: bool = False
+    unique: bool = False
+
+
+class QueueOptions(TypedDict, Generic[P], total=False):
+    """The options of ``Queue``, for type checkers."""
+
+    max_attempts: int
+    backoff: float
+    max_crashes: int
+    max_bytes: int
+    version: int
+    upgrade: Callable[[Any, int], Any] | None
+    order_by: str | Callable[[P], str | int] | None
+    limit: int | None
+    rate: str | None
+    limit_by: str | Callable[[P], str | int] | None
+    unique_by: str | Callable[[P], str | int] | None
+    search_by: str | Sequence[str]
+    keep_details: bool
+
+
+class Queue(Generic[P]):
+    """A queue for payloads of one type. Creating it registers it, and opens no connection.
+
+    - ``name``: up to 100 letters, digits, ``_``, ``.`` and ``-``. It must not end in ``.dead`` or ``.stream``.
+    - ``payload``: a dataclass, TypedDict, ``msgspec.Struct``, pydantic model or any other JSON type. The default is
+      the type in the worker's annotation, or else any JSON.
+    - ``max_attempts``: an event is buried after this many failed attempts, including crashes.
+    - ``backoff``: the longest delay of the first retry, in seconds. It doubles with each retry, up to an hour, and
+      has full jitter.
+    - ``max_crashes``: an event is buried after it has killed this many executors.
+    - ``max_bytes``: a larger payload is refused by a publish, and buried if another program has published it.
+    - ``version``, ``upgrade``: the parsed JSON of an event with an older version passes through ``upgrade(data,
+      version)`` before it is decoded. An event without a version has version 1.
+    - ``order_by``: a key. Events with the same key run one at a time, in the order of their publishing. A failed
+      event is retried in place for up to 10 minutes, while the later ones wait.
+    - ``limit``: how many events may run at the same time, on all machines together.
+    - ``rate``: how many events may start, evenly spread, as in ``"100/m"`` (s, m, h, d).
+    - ``limit_by``: a key, such as the customer, to which ``limit`` and ``rate`` apply separately. Without it, a queue
+      with limits is served by one consumer at a time.
+    - ``unique_by``: a key. Of the waiting events with the same key, only the latest runs. A running event does not
+      count as waiting. The key also applies to ``rate``, and to ``limit``, which is then 1 by default.
+    - ``search_by``: up to 10 fields of the payload's JSON by which finished events can be found in the history, as in
+      ``["order", "customer.email"]``. ``"."`` is the whole payload, if that is a text or a number.
+    - ``keep_details``: the history also keeps the payload, the log lines and the traceback of each attempt.
+
+    Give a key as the name of a field of the payload, or as a function of the payload. Its value is a string or an
+    integer. Raises DeclarationError.
+    """
+
+    @overload
+    def __init__(self, name: str, payload: type[P], **options: Unpack[QueueOptions[P]]) -> None: ...
+    @overload
+    def __init__(self: "Queue[Any]", name: str, payload: Any = ..., **options: Unpack[QueueOptions[Any]]) -> None: ...
+    @declares("Queue")
+    def __init__(
+        self,
+        name: str,
+        payload: Any = Any,
+        *,
+        max_attempts: int = 10,
+        backoff: float = 5.0,
+        max_crashes: int = 3,
+        max_bytes: int = 1 << 20,
+        version: int = 1,
+        upgrade: Callable[[Any, int], Any] | None = None,
+        order_by: str | Callable[[Any], str | int] | None = None,
+        limit: int | None = None,
+        rate: str | None = None,
+        limit_by: str | Callable[[Any], str | int] | None = None,
+        unique_by: str | Callable[[Any], str | int] | None = None,
+        search_by: str | Sequence[str] = (),
+        keep_details: bool = False,
+    ) -> None:
+        self.name = name
+        self.max_attempts = max_attempts
+        self.backoff = backoff
+        self.max_crashes = max_crashes
+        self.max_bytes = max_bytes
+        self.version = version
+        self.upgrade = upgrade
+        self.codec: Codec[P] = Codec(Any)
+        self.order: PayloadKey | None = None
+        self.throttle: Throttle | None = None
+        self.counted_by: PayloadKey | None = None
+        self.search_by: tuple[str, ...] = ()
+        self.keep_details = False
+        self.is_shared = False
+        """Whether jobs share the queue, so that each event must name its job."""
+        self.is_implied = False
+        """Whether ``@job(queue=…)`` has declared the queue, because it was given only a name."""
+        self.job = ""
+        self.shared: Queue[Any] | None = None
+        """In the result of ``for_job``: the job's name, and the queue that was declared."""
+        self.place = here()
+        try:
+            self._check()
+            self.codec = Codec(payload)
+            self._keep_history(search_by, keep_details)
+            self.order = None if order_by is None else PayloadKey(name, "order_by", order_by, payload)
+            if unique_by is not None and limit_by is not None:
+                raise DeclarationError(
+                    f"queue {name!r}: the key of unique_by also applies to limit and rate: leave out limit_by"
+                )
+            option, by = ("limit_by", limit_by) if unique_by is None else ("unique_by", unique_by)
+            self.throttle = _throttle_of(name, limit, rate, by is not None, unique_by is not None)
+            self.counted_by = None if by is None else PayloadKey(name, option, by, payload)
+            if self.order is not None and self.throttle is not None:
+                raise DeclarationError(
+                    f"queue {name!r} has order_by, which runs every event of a key, one at a time: "
+                    "leave out limit, rate and unique_by"
+                )
+            declared = current().registry.queues
+            known = declared.get(name)
+            if known is not None and known.place.conflicts_with(self.place):
+                if known.is_implied:
+                    raise only_named(name, self.place, known.place)
+                raise DeclarationError(
+                    f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
+                    "import the one Queue, or give the other queue or job another name"
+                )
+        except DeclarationError as error:
+            refuse(error, self.place)
+        else:
+            declared[name] = self
+
+    def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
+        """Returns this queue as one of the jobs that share it sees it: with that job's payload type, retries and
+        version. The result is not registered. Raises DeclarationError."""
+        if not _NAME.fullmatch(job):
+            raise DeclarationError(f"{job!r} cannot name a job: use up to 100 letters, digits, '_', '.' and '-'")
+        own: Queue[Any] = copy.copy(self)
+        vars(own).update(options, job=job, shared=self, codec=Codec(payload))
+        own._check()
+        for key in filter(None, (self.order, self.counted_by)):
+            key.check(payload)
+        return own
+
+    if not TYPE_CHECKING:  # RQ's methods. ``__getattr__`` would slow down the attributes that every publish reads.
+
+        @property
+        def enqueue(self) -> NoReturn:
+            raise AttributeError(
+                "a Queue does not enqueue functions: write @job(queue=…) above the function, and then "
+                "function.enqueue(…) or function.with_options(delay=…).enqueue(…)"
+            )
+
+        enqueue_in = enqueue_at = enqueue_call = enqueue_job = enqueue
+
+    def _check(self) -> None:
+        name = self.name
+        if not isinstance(name, str) or not _NAME.fullmatch(name) or name.endswith((".dead", ".stream")):
+            raise DeclarationError(
+                f"{name!r} cannot name a queue: use up to 100 letters, digits, '_', '.' and '-', "
+                "and do not end in '.dead' or '.stream'"
+            )
+        for option in ("max_attempts", "max_crashes", "max_bytes", "version"):
+            value = getattr(self, option)
+            if isinstance(value, float) and value.is_integer():  # 1e6
+                value = int(value)
+                setattr(self, option, value)
+            expect(name, option, value, int, "a whole number", least=1)
+        expect(name, "backoff", self.backoff, int | float, "seconds, such as 5", least=0)
+        if self.max_bytes > MAX_BODY_BYTES:
+            raise DeclarationError(
+                f"queue {name!r}: max_bytes is {self.max_bytes}, and {MAX_BODY_BYTES} is the most that every broker "
+                "carries; publish a reference to what is large"
+            )
+        if self.upgrade is not None and not callable(self.upgrade):
+            raise DeclarationError(
+                f"queue {name!r}: upgrade is {self.upgrade!r}; give a function of data and version"
+            )
+        if self.version > 1 and self.upgrade is None:
+            raise DeclarationError(
+                f"queue {name!r} is at version {self.version}: give upgrade=, which turns older events into it"
+            )
+
+    def _keep_history(self, search_by: object, keep_details: object) -> None:
+        """Sets what the history keeps. Raises DeclarationError."""
+        if not isinstance(keep_details, bool):
+            raise DeclarationError(f"queue {self.name!r}: keep_details is {keep_details!r}; give True or False")
+        self.search_by, self.keep_details = _paths_of(self.name, search_by, self.payload), keep_details
+
+    @property
+    def unique(self) -> bool:
+        """Whether the queue has ``unique_by``."""
+        return self.throttle is not None and self.throttle.unique
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the queue's events have keys, by which a broker may shard them."""
+        return self.order is not None or self.throttle is not None
+
+    @property
+    def payload(self) -> Any:
+        """The type of the payloads; ``Any`` where none was given."""
+        return self.codec.type
+
+    def __repr__(self) -> str:
+        return f"Queue({self.name!r}, {getattr(self.payload, '__name__', self.payload)})"
+
+
+class HasQueue(Protocol):
+    """A job or a flow."""
+
+    @property
+    def queue(self) -> Queue[Any]: ...
+
+
+QueueLike = Queue[Any] | HasQueue | str
+"""What names a queue in a call."""
+
+
+def only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationError:
+    """Returns the error for a job that gives the name of a ``Queue`` which may not be declared when the job is."""
+    variable = re.sub(r"^(?=\d)|\W", "_", name)
+    return DeclarationError(
+        f"queue {name!r} is declared as a Queue at {queue}, but the job at {job} gives only its name, and would lack "
+        f"its options, such as its rate, unless that line has run first: write {variable} = Queue({name!r}, …), "
+        f"import that or put it above the job, and write @job(queue={variable})"
+    )
+
+
+def _paths_of(queue: str, search_by: object, payload: Any) -> tuple[str, ...]:
+    """Converts a queue's ``search_by``. Raises DeclarationError."""
+    paths = [search_by] if isinstance(search_by, str) else search_by
+    if (
+        not isinstance(paths, list | tuple)
+        or len(paths) > MAX_SEARCH_FIELDS
+        or not all(isinstance(path, str) and (path == "." or all(path.split("."))) for path in paths)
+    ):
+        raise DeclarationError(
+            f"queue {queue!r}: search_by is {search_by!r}; give up to {MAX_SEARCH_FIELDS} fields of the payload, "
+            'such as ["order", "customer.email"]'
+        )
+    # The paths have the names in the JSON. Only those of dataclasses and TypedDicts are sure to be the attributes'.
+    if hasattr(payload, "__dataclass_fields__") or is_typeddict(payload):
+        for path in {*paths} - {"."}:
+            PayloadKey(queue, "search_by", path.partition(".")[0], payload)
+    return tuple(paths)
+
+
+def _throttle_of(queue: str, limit: int | None, rate: str | None, by_key: bool, unique: bool) -> Throttle | None:
+    """Converts a queue's ``limit``, ``rate`` and ``unique_by``. Returns None without them. Raises
+    DeclarationError."""
+    if limit is None and unique:
+        limit = 1
+    if limit is None and rate is None:
+        if by_key:
+            raise DeclarationError(f"queue {queue!r}: limit_by says whose events to count; give limit= or rate= too")
+        return None
+    expect(queue, "limit", limit, int | None, "a whole number", least=1)
+    interval = 0.0
+    if rate is not None:
+        parts = _RATE.fullmatch(rate) if isinstance(rate, str) else None
+        if parts is None or int(parts[1]) == 0:
+            raise DeclarationError(f'queue {queue!r}: rate is {rate!r}; write "10/s", "100/m", "1000/h" or "5/d"')
+        interval = UNIT_SECONDS[parts[2]] / int(parts[1])
+    return Throttle(limit or 0, interval, by_key, unique)
+
+
+class PayloadKey:
+    """Extracts a key from payloads. ``by`` is the name of a field, or a function of the payload. ``option`` names the
+    queue's option in error messages."""
+
+    def __init__(self, queue: str, option: str, by: str | Callable[[Any], str | int], payload: Any) -> None:
+        self._queue = queue
+        self._option = option
+        self._by = by
+        self.check(payload)
+
+    def check(self, payload: Any) -> None:
+        """Raises DeclarationError if payloads of this type have no such field."""
+        if not isinstance(self._by, str):
+            if not callable(self._by):
+                raise DeclarationError(
+                    f"queue {self._queue!r}: {self._option} is {self._by!r}; "
+                    "give a field's name, or a function of the payload"
+                )
+            return
+        # Without the names, a wrong field is noticed at a publish.
+        fields = field_names(payload) if isinstance(payload, type) else []
+        if fields and self._by not in fields:
+            raise DeclarationError(
+                f"queue {self._queue!r}: {self._option} is {self._by!r}, which is no field of its payload"
+                f"{did_you_mean(self._by, fields)}"
+            )
+
+    @property
+    def name(self) -> str:
+        """The name of the field or function."""
+        return self._by if isinstance(self._by, str) else getattr(self._by, "__qualname__", type(self._by).__name__)
+
+    def key(self, payload: Any) -> str:
+        """Returns the key of a decoded payload, hashed if it is too long. Raises WrongPayload unless it is a string
+        or an integer. Exceptions of the key function pass through."""
+        if not isinstance(self._by, str):
+            value: object = self._by(payload)
+        elif isinstance(payload, dict):
+            value = payload.get(self._by)
+        else:
+            value = getattr(payload, self._by, None)
+        if isinstance(value, bool) or not isinstance(value, str | int):
+            raise WrongPayload(
+                f"the payload for queue {self._queue!r} has no key for {self._option}: {self.name} is {value!r}, "
+                "and a key is text or a whole number"
+            )
+        return bounded_key(str(value))
+
+
+def bounded_key(text: str) -> str:
+    """Returns a key, or its hash if it is too long."""
+    encoded = text.encode()
+    if len(encoded) <= MAX_KEY_BYTES:
+        return text
+    import hashlib  # seldom needed
+
+    return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()

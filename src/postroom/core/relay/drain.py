@@ -1,0 +1,146 @@
+"""Drains one queue of an outbox in order while holding its lock, and tracks the backoff after failures."""
+
+import logging
+import random
+from itertools import groupby
+from math import ceil
+from time import monotonic, time
+
+from postroom.base.policy.retry import outbox_delay
+from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.core.outbox.database import MAX_WINDOW_BYTES, Database
+from postroom.core.outbox.rows import Row
+from postroom.core.publish.publish import deliver
+from postroom.core.runtime.runtime import broker, publish_timeout
+from postroom.errors import BrokerError, OutboxError, PostroomError, PublishError, Unsupported
+
+log = logging.getLogger("postroom")
+
+LOCK_GRACE = 60.0
+"""Seconds, beyond the timeout of publishing, after which the holder of a queue's lock counts as dead."""
+
+MAX_UNDELETED = 10 * PUBLISH_WINDOW
+
+Mark = tuple[str, int, str]
+"""Identifies a row by its outbox, its number and its event's id."""
+
+
+def drain(database: Database, queue: str, wait: bool) -> bool | None:
+    """Publishes up to 1,000 of a queue's oldest rows, and deletes them. Returns whether more are likely to wait, or
+    None if another process has the queue's lock and ``wait`` is not set.
+
+    Raises BrokerError and OutboxError. A row is deleted only after the broker has confirmed it. So a crash, or a
+    publish with an unknown outcome, can send an event twice, with the same id.
+    """
+    with database.locked(queue, wait, 2 * publish_timeout() + LOCK_GRACE) as mine:
+        if not mine:
+            return None
+        rows = database.oldest(queue, PUBLISH_WINDOW)
+        published, failed = publish_rows(database, rows)
+    if failed is not None:
+        raise failed
+    return (
+        published < len(rows)
+        or len(rows) == PUBLISH_WINDOW
+        or sum(len(row.message.body) for row in rows) >= MAX_WINDOW_BYTES
+    )
+
+
+def publish_rows(database: Database, rows: list[Row]) -> tuple[int, BrokerError | None]:
+    """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
+    Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
+    are published together. A row that cancels an event is carried out in its turn."""
+    until = monotonic() + publish_timeout()
+    confirmed = [row for row in rows if _mark(database, row) in _undeleted] if _undeleted else []
+    left = [row for row in rows if _mark(database, row) not in _undeleted] if _undeleted else rows
+    failed: BrokerError | None = None
+    for (queue, due, cancel), group in groupby(left, key=lambda row: (row.queue, _due(row), row.meta.cancel)):
+        part = list(group)
+        # The delay never exceeds the requested one, even if this machine's clock is behind the publisher's.
+        delay = max(0.0, due - max(time(), part[0].message.published)) if due else 0.0
+        try:
+            if cancel:
+                _cancel(part)
+            else:
+                deliver(queue, [row.message for row in part], delay)
+        except PublishError as error:
+            failed = error
+            part = [row for row in part if row.message.id not in error.unpublished]
+        except BrokerError as error:  # repeating a cancellation is harmless
+            failed = error
+            part = []
+        confirmed += part
+        if failed is not None or monotonic() >= until:
+            break
+    _delete(database, confirmed)
+    return len(confirmed), failed
+
+
+def _cancel(rows: list[Row]) -> None:
+    for row in rows:
+        try:
+            broker().cancel(row.queue, row.message.id, row.meta.running)
+        except Unsupported as error:  # a retry cannot help, and would block the later rows
+            log.error("%s: %s is not cancelled, and runs when it is due: %s", row.queue, row.message.id, error)
+
+
+def _due(row: Row) -> float:
+    """Returns when the row is due, in seconds since the epoch and rounded up to a tenth, or 0 if it is due
+    already."""
+    return ceil(row.meta.due * 10) / 10 if row.meta.due > max(time(), row.message.published) else 0.0
+
+
+def _delete(database: Database, confirmed: list[Row]) -> None:
+    try:
+        database.delete([row.number for row in confirmed])
+    except OutboxError:
+        if len(_undeleted) > MAX_UNDELETED:
+            _undeleted.clear()
+        _undeleted.update(_mark(database, row) for row in confirmed)
+        raise
+    if _undeleted:
+        _undeleted.difference_update(_mark(database, row) for row in confirmed)
+
+
+def _mark(database: Database, row: Row) -> Mark:
+    return database.name, row.number, row.message.id
+
+
+_undeleted: set[Mark] = set()
+# Events that the broker has confirmed and the database would not delete: its disk is full, it has become read-only,
+# or this account may not delete. Deleting them is tried again and again, but this process publishes them only once.
+
+
+OutboxQueue = tuple[str, str]
+"""The names of an outbox and of a queue in it. An empty queue name stands for the whole outbox."""
+
+
+class Attempts:
+    """Counts the consecutive failures of each queue, for backoff. Two threads must not use the same queue at once."""
+
+    def __init__(self) -> None:
+        self._failed: dict[OutboxQueue, tuple[int, float]] = {}  # the count, and the end of the backoff
+
+    def wait(self, place: OutboxQueue) -> float:
+        """Returns the seconds of backoff that remain for the queue."""
+        _, until = self._failed.get(place, (0, 0.0))
+        return max(0.0, until - monotonic())
+
+    def failing(self, place: OutboxQueue) -> bool:
+        return place in self._failed
+
+    def failed(self, place: OutboxQueue, error: PostroomError) -> None:
+        """Counts a failure and starts the backoff. Only the first of consecutive failures is logged."""
+        failures = self._failed.get(place, (0, 0.0))[0] + 1
+        self._failed[place] = failures, monotonic() + outbox_delay(failures, random.random())
+        if failures == 1:
+            log.warning("outbox %s: the events for %s are waiting: %s", place[0], place[1] or "any queue", error)
+
+    def succeeded(self, place: OutboxQueue) -> None:
+        """Resets the queue's failures, and logs its recovery if it had any."""
+        if self.forget(place):
+            log.info("outbox %s: the events for %s are being published again", place[0], place[1] or "any queue")
+
+    def forget(self, place: OutboxQueue) -> bool:
+        """Resets the queue's failures. Returns whether it had any."""
+        return self._failed.pop(place, None) is not None

@@ -1,0 +1,24 @@
+"""Empties the outboxes for some queues and returns, for ``process_queue --until-empty``."""
+
+from collections.abc import Collection
+from contextlib import closing, suppress
+
+from postroom.core.outbox.database import MissingTables
+from postroom.errors import PostroomError
+
+from .drain import drain
+from .sources import sources
+
+
+def drain_outboxes(queues: Collection[str]) -> str:
+    """Publishes the committed rows of these queues, whichever process has written them. Returns an empty string when
+    the broker has all of them, and otherwise the reason why it may not."""
+    try:
+        for source in sources():
+            with suppress(MissingTables), closing(source.open()) as database:
+                for queue in database.queues() if database.writable() else ():
+                    while queue in queues and drain(database, queue, wait=True):
+                        pass
+    except PostroomError as error:
+        return str(error)
+    return ""

@@ -1,0 +1,51 @@
+"""The stage of each test."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from postroom.base.wire.message import new_id
+from tests.brokers.conformance.site import new_queue
+from tests.core.consumer.stage import Stage
+
+
+@pytest.fixture
+def stage(tmp_path: Path) -> Iterator[Stage]:
+    """A stage on a SQLite file."""
+    its = Stage(tmp_path, f"sqlite:///{tmp_path}/postroom.db")
+    yield its
+    its.end()
+
+
+@pytest.fixture(params=["sqlite", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
+def either(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
+    """A stage on each of these brokers. What RabbitMQ promises is tested in ``brokers``."""
+    rabbitmq = request.param == "rabbitmq"
+    url = request.getfixturevalue("rabbit_node").url if rabbitmq else f"sqlite:///{tmp_path}/postroom.db"
+    its = Stage(tmp_path, url)
+    yield its
+    its.end()
+
+
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.postgres),
+        pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
+    ]
+)
+def anywhere(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Stage]:
+    """A stage on each broker, with queues of its own."""
+    url = f"sqlite:///{tmp_path}/postroom.db"
+    if request.param == "rabbitmq":
+        url = f"{request.getfixturevalue('rabbit_node').url}?namespace=t{new_id()[-12:].lower()}"
+    elif request.param == "postgresql":
+        server = request.getfixturevalue("postgres_server")
+        server.create(name := new_queue())
+        url = server.address(name)
+    its = Stage(tmp_path, url)
+    yield its
+    its.end()
+    if request.param == "postgresql":
+        server.drop(name)

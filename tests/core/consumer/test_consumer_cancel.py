@@ -1,0 +1,82 @@
+"""Cancelling events that a real consumer has."""
+
+import pytest
+
+from postroom.base.wire import headers as h
+from postroom.brokers.questions import Cancelling
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+
+
+@pytest.mark.parametrize(("queue", "do"), [("plain", "sleep"), ("threads", "loop"), ("tasks", "sleep")])
+def test_a_running_event_is_cancelled_and_not_tried_again(stage: Stage, queue: str, do: str) -> None:
+    (event,) = stage.publish(queue, {"do": do, "n": 1})
+    consumer = stage.consumer("--queue", queue)
+    stage.until(lambda: stage.ns("begin"))
+    assert stage.broker.cancel(queue, event, running=True)
+    stage.until(lambda: stage.empty(queue))
+    stage.publish(queue, {"n": 2})
+    stage.until(lambda: stage.ns() == [2])
+    assert stage.ns("begin") == [1, 2]
+    assert stage.dead(queue) == []
+    assert f"{queue} {event} dropped: it was cancelled after" in stage.log(consumer)
+    assert len({effect["pid"] for effect in stage.effects("begin")}) == 1
+    assert not stage.broker.cancel(queue, event, running=True)
+
+
+def test_a_worker_that_hangs_in_c_is_killed_after_the_grace(stage: Stage) -> None:
+    (event,) = stage.publish("plain", {"do": "in C", "n": 1})
+    stage.consumer("--queue", "plain", "--grace", "0.5")
+    stage.until(lambda: stage.ns("begin"))
+    assert stage.broker.cancel("plain", event, running=True)
+    stage.until(lambda: stage.empty("plain"))
+    stage.publish("plain", {"n": 2})
+    stage.until(lambda: stage.ns() == [2])
+    assert stage.ns("begin") == [1, 2]
+    assert stage.dead("plain") == []
+
+
+@pytest.mark.parametrize("do", ["sleep", "in C"])
+def test_a_cancelled_event_can_be_kept_as_a_dead_letter(simulated: SimulatedStage, do: str) -> None:
+    (event,) = simulated.publish("plain", {"do": do, "n": 1})
+    simulated.consumer("--queue", "plain", "--grace", "0.5")
+    simulated.until(lambda: simulated.ns("begin"))
+    assert simulated.broker.cancel_in_hand("plain", event, Cancelling.BURY)
+    simulated.until(lambda: simulated.dead("plain"))
+    (letter,) = simulated.dead("plain")
+    assert letter.id == event
+    assert "it was cancelled" in simulated.reasons("plain")[event]
+    assert do == "in C" or "in act" in h.text(letter.headers, h.TRACEBACK)
+
+
+def test_a_way_of_cancelling_that_this_version_does_not_know_is_refused(stage: Stage) -> None:
+    (event,) = stage.publish("plain", {"do": "gate", "n": 1})
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.ns("begin"))
+    assert stage.broker.cancel_in_hand("plain", event, "later") is False
+    stage.open_gate()
+    stage.until(lambda: stage.ns() == [1])
+
+
+def test_events_that_wait_in_a_consumer_never_start(simulated: SimulatedStage) -> None:
+    """Some are already sent to its executor, because this queue's events are quick."""
+    simulated.publish("plain", *({"n": number} for number in range(100)))
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: len(simulated.ns()) == 100)
+    simulated.publish("plain", {"n": "first", "do": "gate"})
+    waiting = simulated.publish("plain", *({"n": number} for number in range(100, 110)))
+    simulated.until(lambda: "first" in simulated.ns("begin") and simulated.broker.figures("plain").in_hand == 11)
+    assert all(simulated.broker.cancel("plain", event, running=True) for event in waiting[1:])
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("plain"))
+    assert simulated.ns()[100:] == ["first", 100]
+
+
+def test_a_batch_goes_on(simulated: SimulatedStage) -> None:
+    (event,) = simulated.publish("batch", {"n": 1, "do": "gate"})
+    simulated.consumer("--queue", "batch")
+    simulated.until(lambda: simulated.effects("batch"))
+    assert not simulated.broker.cancel("batch", event, running=True)
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("batch"))
+    assert simulated.dead("batch") == []

@@ -1,0 +1,106 @@
+"""Queues with limits, in a real consumer."""
+
+import signal
+from typing import Any
+
+import pytest
+
+from postroom.base.policy.checks import Bounds, CheckState
+from postroom.base.wire import headers as h
+from postroom.operate.health import run_checks
+from postroom.operate.health.listing import listing
+from postroom.operate.health.problems import ProblemFinder
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage, kill
+
+
+def test_a_limited_queue_uses_all_its_slots(stage: Stage) -> None:
+    """Each event waits until another one runs. So they fail if a slot stays empty although events wait."""
+    stage.publish("pairs", *range(200))
+    stage.consumer("--queue", "pairs", app="tests.apps.limited")
+    stage.until(lambda: stage.empty("pairs"))
+    assert sorted(stage.ns()) == list(range(200))
+
+
+@pytest.mark.parametrize(("queue", "put_off", "minutes"), [("calls", 0, 98), ("calls_by_customer", 98, 49)])
+def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_off: int, minutes: int) -> None:
+    for customer in "01":
+        stage.publish(queue, *range(50), headers={h.LIMIT_KEY: customer if put_off else ""})
+    stage.consumer("--queue", queue, app="tests.apps.limited")
+
+    def settled() -> bool:  # one event of each customer has run, or one of all, and the next is in hand
+        figures = stage.broker.figures(queue)
+        return (figures.ready, figures.delayed) == (98 - put_off, put_off) and bool(stage.ns())
+
+    stage.until(settled)
+    found = listing(stage.broker, [queue], [])
+    (state,) = found.queues
+    assert state.put_off == put_off
+    assert state.clear == minutes * 60
+    (problem,) = ProblemFinder(stage.broker).of_queues(found)
+    assert problem.state is CheckState.BACKLOG_BURST
+    assert f"98 events waiting need {minutes * 60:,} s to clear" in problem.what
+    (status, *_) = run_checks.of_queues("queues", stage.broker, [queue], found, lambda _: Bounds()).statuses
+    assert (status.level, status.state) == (problem.level, problem.state)
+
+
+def publish_pages(stage: Stage, *events: dict[str, Any]) -> None:
+    for event in events:
+        stage.publish("pages", event, headers={h.LIMIT_KEY: event["page"], h.UNIQUE_BY: "page"})
+
+
+def test_events_with_the_same_key_that_wait_run_once(stage: Stage) -> None:
+    """More than a consumer takes at once. Those that are published while one runs are not covered by that."""
+    stage.consumer("--queue", "pages", app="tests.apps.limited")
+    publish_pages(stage, *({"page": page, "n": f"{page}0", "do": "gate"} for page in "ab"))
+    stage.until(lambda: sorted(stage.ns("begin")) == ["a0", "b0"])
+    publish_pages(stage, *({"page": page, "n": f"{page}{number}"} for number in range(1, 301) for page in "ab"))
+    stage.until(lambda: (figures := stage.broker.figures("pages")).in_hand == 4 and not figures.ready)
+    assert sorted(stage.ns("begin")) == ["a0", "b0"]
+    stage.open_gate()
+    stage.until(lambda: stage.empty("pages"))
+    assert sorted(stage.ns()) == ["a0", "a300", "b0", "b300"]
+
+
+def test_an_event_that_replaced_others_survives_its_consumer(simulated: SimulatedStage) -> None:
+    publish_pages(simulated, *({"page": "a", "n": number, "do": "gate"} for number in range(20)))
+    first = simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.ns("begin"))
+    publish_pages(simulated, *({"page": "a", "n": number} for number in range(20, 40)))
+    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
+    kill(first.pid)
+    first.wait()
+    simulated.open_gate()
+    simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.empty("pages"))
+    assert 39 in simulated.ns()
+
+
+@pytest.mark.parametrize("do", ["gate", "in C"])
+def test_what_waits_for_an_event_of_the_code_before(simulated: SimulatedStage, do: str) -> None:
+    """Nothing else happens that would make the consumer look for events that may start."""
+    consumer = simulated.consumer("--queue", "pages", "--grace", "0.2", app="tests.apps.limited")
+    publish_pages(simulated, {"page": "a", "n": 0, "do": do})
+    simulated.until(lambda: simulated.ns("begin") == [0])
+    publish_pages(simulated, {"page": "a", "n": 1})
+    simulated.until(lambda: simulated.broker.figures("pages").in_hand == 2)
+    consumer.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    if do == "gate":
+        simulated.open_gate()
+    else:  # its executor must be killed
+        (running,) = (
+            event for report in simulated.broker.reports({"pages": 0}, PATIENCE) for event in report.running
+        )
+        assert simulated.broker.cancel("pages", running.event, True)
+    simulated.until(lambda: 1 in simulated.ns())
+
+
+def test_events_without_the_key_of_unique_by_all_run(simulated: SimulatedStage) -> None:
+    """Of another program, and from a time when the queue had a limit instead."""
+    simulated.publish("pages", *({"n": number} for number in range(5)))
+    simulated.publish("pages", *({"n": number} for number in range(5, 10)), headers={h.LIMIT_KEY: ""})
+    simulated.consumer("--queue", "pages", app="tests.apps.limited")
+    simulated.until(lambda: simulated.empty("pages"))
+    assert sorted(simulated.ns()) == list(range(10))

@@ -1,0 +1,65 @@
+"""What workers say about how far they are."""
+
+import pytest
+
+from postroom.base.policy.report import Running
+from postroom.base.wire import headers as h
+from postroom.base.wire.event import Progress
+from postroom.base.wire.message import Message, new_id
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+
+
+def running(stage: Stage, queue: str) -> list[Running]:
+    return [each for report in stage.broker.reports({queue: 1}, 5) for each in report.running]
+
+
+@pytest.mark.parametrize(
+    "queue",
+    [
+        "plain",
+        "other",
+        "threads",
+        "tasks",
+        "batch",
+    ],
+)
+def test_the_latest_report_reaches_the_consumer(stage: Stage, queue: str) -> None:
+    stage.publish(queue, {"do": "report", "text": "page é" + "x" * 500})
+    stage.consumer("--queue", queue)
+
+    def shown() -> Progress | None:
+        return next((each.progress for each in running(stage, queue)), None)
+
+    stage.until(lambda: (its := shown()) is not None and its.total)
+    its = shown()
+    assert its is not None
+    assert (its.done, its.total, its.fraction) == (3, 10, 0.3)
+    assert its.text.startswith(r"page \udcc3\udca9xxx")
+    assert its.text.endswith("xx…")
+    stage.open_gate()
+    stage.until(lambda: stage.empty(queue))
+    stage.publish(queue, {"do": "gate", "gate": "second", "n": 2})
+    stage.until(lambda: running(stage, queue))
+    assert shown() is None
+
+
+def test_a_child_that_a_worker_forks_reports_nothing_and_lives(stage: Stage) -> None:
+    stage.publish("plain", {"do": "fork and go on", "child": "report", "n": 1})
+    stage.open_gate()
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.effects("forked"))
+    assert [effect["status"] for effect in stage.effects("forked")] == [0]
+
+
+def test_the_next_attempt_begins_without_progress(simulated: SimulatedStage) -> None:
+    """Also if the event never leaves its consumer, because others of its key wait behind it."""
+    message = Message(new_id(), b'{"do": "report at first"}', {h.KEY: "a"}, 0.0)
+    simulated.broker.publish("ordered", [message], 0, PATIENCE)
+    simulated.consumer("--queue", "ordered", app="tests.apps.ordered")
+    simulated.until(lambda: any(each.progress for each in running(simulated, "ordered")))
+    simulated.until(lambda: [each.progress for each in running(simulated, "ordered")] == [None])
+    assert simulated.ns("begin") == [None, None]
+    simulated.open_gate()
+    simulated.until(lambda: simulated.empty("ordered"))

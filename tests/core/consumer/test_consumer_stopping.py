@@ -1,0 +1,132 @@
+"""How a consumer and its executors end."""
+
+import shutil
+import signal
+import time
+
+import pytest
+
+from postroom.core.executor.protocol import PROTOCOL
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import ROOT, Stage, alive, children
+
+GRACE = 8.0
+"""Seconds that who is told nothing else gives."""
+
+
+@pytest.mark.parametrize("queue", ["plain", "threads", "tasks"])
+def test_a_stop_finishes_what_is_in_hand_and_gives_back_the_rest(stage: Stage, queue: str) -> None:
+    stage.publish(queue, *({"do": "gate", "n": n} for n in range(30)))
+    consumer = stage.consumer("--queue", queue)
+    most = 1 if queue == "plain" else 4
+    stage.until(lambda: len(stage.ns("begin")) == most)
+    consumer.terminate()
+    stage.until(lambda: stage.broker.figures(queue).ready == 30 - most)
+    assert consumer.poll() is None
+    stage.open_gate()
+    assert consumer.wait(PATIENCE) == 0
+    assert stage.log().endswith("info stopped\n")
+    assert len(stage.ns()) == most
+    assert stage.broker.figures(queue).ready == 30 - most
+    assert stage.broker.figures(queue).in_hand == 0
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        (signal.SIGTERM, signal.SIGTERM),
+        (signal.SIGQUIT,),
+        (signal.SIGINT, signal.SIGINT),
+    ],
+)
+def test_at_once(stage: Stage, ask: tuple[signal.Signals, ...]) -> None:
+    stage.publish("other", {"do": "swallow", "n": 1})
+    consumer = stage.consumer("--queue", "other")
+    stage.until(lambda: stage.ns("begin"))
+    began = time.monotonic()
+    for number in ask:
+        consumer.send_signal(number)
+        time.sleep(0.05)
+    assert consumer.wait(PATIENCE) == 0
+    assert time.monotonic() - began < GRACE
+    figures = stage.broker.figures("other")
+    assert (figures.ready, figures.in_hand, figures.delayed, figures.dead) == (1, 0, 0, 0)
+
+
+def test_the_grace_is_kept(simulated: SimulatedStage) -> None:
+    (its,) = simulated.publish("plain", {"do": "swallow", "n": 1})
+    consumer = simulated.consumer("--queue", "plain", "--grace", "0.5")
+    simulated.until(lambda: simulated.ns("begin"))
+    began = time.monotonic()
+    assert simulated.stop(consumer) == 0
+    assert 0.5 <= time.monotonic() - began < 0.7
+    assert "info stopping: 1 in hand has up to 0.5 s to finish\n" in simulated.log()
+    assert simulated.log().endswith(f"warning stopped; not finished, and back in the queue: plain {its}\n")
+    (left,) = simulated.broker.peek("plain", 10)
+    assert left.id == its
+    assert left.headers == {}
+
+
+def test_a_stop_while_an_executor_starts(stage: Stage) -> None:
+    consumer = stage.consumer("--all", app="tests.apps.slow_start")
+    stage.until(lambda: children(consumer.pid))
+    assert stage.stop(consumer) == 0
+    # And while another is started, when one has been ready.
+    consumer = stage.consumer("--all", app="tests.apps.slow_start")
+    stage.until(lambda: stage.broker.figures("slow_start").consumers == 1)
+    (executor,) = children(consumer.pid)
+    stage.publish("slow_start", {"do": "segfault"})
+    stage.until(lambda: children(consumer.pid) and children(consumer.pid)[0] != executor)
+    began = time.monotonic()
+    assert stage.stop(consumer) == 0
+    assert time.monotonic() - began < GRACE
+    assert "cannot start" not in stage.log()
+
+
+def test_executors_end_with_their_consumer(stage: Stage) -> None:
+    stage.publish("two", {"do": "in C"}, {"do": "swallow"})
+    consumer = stage.consumer("--queue", "two")
+    stage.until(lambda: len(stage.ns("begin")) == 2)
+    executors = children(consumer.pid)
+    assert len(executors) == 2
+    consumer.kill()
+    consumer.wait()
+    stage.until(lambda: not any(map(alive, executors)))
+    # Their events are back within a second or two, and none is counted.
+    stage.until(lambda: stage.broker.figures("two").ready == 2)
+
+
+@pytest.mark.parametrize("why", ["crash", "reload"])
+def test_a_consumer_ends_if_it_needs_an_executor_after_an_update_of_postroom(stage: Stage, why: str) -> None:
+    source = stage.folder / "src"
+    shutil.copytree(ROOT / "src", source)
+    words = ("process_queue", "--app", "tests.apps.shapes", "--queue", "two", "--no-fork")
+    consumer = stage.start("-m", "postroom", *words, PYTHONPATH=f"{source}:{ROOT}")
+    stage.publish("two", {"do": "gate", "n": 0})
+    stage.until(lambda: stage.ns("begin"))
+    protocol = source / "postroom/core/executor/protocol.py"
+    protocol.write_text(protocol.read_text("utf-8").replace(f"PROTOCOL = {PROTOCOL}", "PROTOCOL = 1000"), "utf-8")
+    if why == "crash":
+        stage.publish("two", {"do": "os._exit", "n": 1})
+    else:
+        consumer.send_signal(signal.SIGHUP)
+    stage.until(lambda: "stopping: 1 in hand" in stage.log())
+    stage.open_gate()
+    assert consumer.wait(PATIENCE) == 1
+    assert stage.ns() == [0]
+    assert stage.log().count("Postroom itself has been updated") == 1
+    assert "the old code goes on" not in stage.log()
+    assert stage.broker.figures("two").ready == (why == "crash")
+
+
+def test_a_thread_that_never_ends_does_not_keep_an_executor(stage: Stage) -> None:
+    consumer = stage.consumer("--queue", "clings", "--grace", "0.5", app="tests.apps.clings")
+    stage.until(lambda: stage.broker.figures("clings").consumers == 1)
+    for executors in (2, 3):  # it is replaced after three events, and again: the old ones are gone
+        while len({e["pid"] for e in stage.effects("end")}) < executors:
+            done = len(stage.ns())
+            stage.publish("clings", {"n": done})
+            stage.until(lambda: len(stage.ns()) > done)  # noqa: B023
+    stage.until(lambda: len(children(consumer.pid)) == 1)
+    assert stage.stop(consumer) == 0

@@ -1,0 +1,192 @@
+"""A queue whose worker cannot start stands still alone; the others of its executor go on."""
+
+import signal
+
+from postroom.base.wire import headers as h
+from testbed.waiting import PATIENCE
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+from tests.forked import Process
+
+QUEUES = ("sound", "mail", "sms", "letters")
+APP = "tests.apps.brittle_ones"
+
+
+def away(stage: Stage, queue: str, why: str = "no answer from its server") -> None:
+    (stage.folder / f"away-{queue}").write_text(why)
+
+
+def mended(stage: Stage, queue: str) -> None:
+    (stage.folder / f"away-{queue}").unlink()
+
+
+def pids(stage: Stage, n: int) -> set[int]:
+    return {each["pid"] for each in stage.effects("end") if each["n"] == n}
+
+
+def tries(stage: Stage, queue: str) -> int:
+    return len([each for each in stage.effects("start") if each["queue"] == queue])
+
+
+def problems(stage: Stage) -> dict[str, str]:
+    reports = stage.broker.reports(dict.fromkeys(QUEUES, 0), PATIENCE)
+    return {report.queue: report.problem for report in reports if report.problem}
+
+
+def attempts(stage: Stage, *ns: int) -> list[int]:
+    return [each["attempt"] for each in stage.effects("begin") if each["n"] in ns]
+
+
+def start_without_mail(stage: Stage) -> Process:
+    """Starts a consumer of all queues, of which mail cannot start."""
+    away(stage, "mail")
+    stage.publish("sound", {"n": 1})
+    stage.publish("mail", {"n": 2})
+    stage.publish("sms", {"n": 3})
+    its = stage.consumer("--all", app=APP)
+    stage.until(lambda: {1, 3} <= set(stage.ns()))
+    return its
+
+
+def test_one_of_three_cannot_start(simulated: SimulatedStage) -> None:
+    consumer = start_without_mail(simulated)
+    simulated.until(lambda: tries(simulated, "mail") >= 2)
+    assert (
+        simulated.log().count("cannot start")
+        == simulated.log().count("mail cannot start; Postroom keeps trying")
+        == 1
+    )
+    assert "ConnectionError: no answer from its server" in simulated.log()
+    assert problems(simulated).keys() == {"mail"}
+    assert [simulated.broker.figures(queue).consumers for queue in QUEUES] == [1, 0, 1, 1]
+    away(simulated, "mail", "it does not know us")
+    simulated.until(lambda: "it does not know us" in simulated.log())
+    # The others' executor was not started for it again.
+    assert tries(simulated, "sms") == 1
+    assert pids(simulated, 1) == pids(simulated, 3)
+    mended(simulated, "mail")
+    simulated.until(lambda: all(simulated.empty(queue) for queue in QUEUES))
+    assert simulated.log().count("cannot start") == 2
+    assert "mail can start again" in simulated.log()
+    assert problems(simulated) == {}
+    assert (sorted(simulated.ns()), attempts(simulated, 2)) == ([1, 2, 3], [1])
+    assert not pids(simulated, 2) & pids(simulated, 1)
+    assert simulated.stop(consumer) == 0
+    assert len(simulated.effects("stop")) == 3
+
+
+def test_who_asks_hears_of_that_queue_alone(stage: Stage) -> None:
+    consumer = start_without_mail(stage)
+    why = "its executor does not start: ConnectionError: no answer from its server"
+    assert problems(stage) == {"mail": why}
+    for words in (("check", "consumers"), ("check", "worker", "mail"), ("doctor",)):
+        told = stage.fork("-m", "postroom", *words, "--app", APP)
+        assert told.wait(PATIENCE) == (1 if words == ("doctor",) else 2)
+        lines = [line for line in stage.log(told).splitlines() if "does not consume" in line]
+        assert lines
+        assert all("mail: " in line and why in line for line in lines), lines
+    assert stage.stop(consumer) == 0
+    assert stage.broker.figures("mail").ready == 1
+    assert {each["queue"] for each in stage.effects("stop")} == {"sms", "letters"}
+
+
+def test_none_can_start_at_first(simulated: SimulatedStage) -> None:
+    away(simulated, "mail")
+    away(simulated, "sms", "no route")
+    simulated.publish("mail", {"n": 2})
+    simulated.publish("sms", {"n": 3})
+    consumer = simulated.consumer("--queue", "mail", "--queue", "sms", app=APP)
+    simulated.until(lambda: tries(simulated, "sms") >= 2)
+    assert len(simulated.children(consumer.pid)) <= 1
+    mended(simulated, "sms")
+    simulated.until(lambda: 3 in simulated.ns())
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail") and simulated.empty("sms"))
+    assert [simulated.log().count(f"{queue} cannot start") for queue in ("mail", "sms")] == [1, 1]
+    assert simulated.stop(consumer) == 0
+
+
+def test_the_code_is_loaded_anew_around_it(simulated: SimulatedStage) -> None:
+    consumer = start_without_mail(simulated)
+    consumer.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "loaded the new code" in simulated.log())
+    simulated.publish("sms", {"n": 4})
+    simulated.until(lambda: 4 in simulated.ns())
+    assert not pids(simulated, 4) & pids(simulated, 3)
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail"))
+    # What the code before can do, the new must be able to do too.
+    away(simulated, "sms", "another key")
+    consumer.send_signal(signal.SIGHUP)
+    simulated.until(lambda: "the new code cannot start" in simulated.log())
+    simulated.publish("sms", {"n": 5})
+    simulated.until(lambda: 5 in simulated.ns())
+    assert pids(simulated, 5) == pids(simulated, 4)
+    assert (sorted(simulated.ns()), set(attempts(simulated, *range(1, 6)))) == ([1, 2, 3, 4, 5], {1})
+    assert simulated.stop(consumer) == 0
+
+
+def test_suspects_of_the_others_run_alone(simulated: SimulatedStage) -> None:
+    consumer = simulated.consumer("--all", app=APP)
+    simulated.publish("sms", {"n": 3, "do": "gate"})
+    simulated.until(lambda: 3 in simulated.ns("begin"))
+    away(simulated, "mail")
+    (killer,) = simulated.publish("sound", {"n": 1, "do": "segfault"})
+    simulated.until(lambda: "another is started" in simulated.log())
+    simulated.publish("mail", {"n": 2})
+    simulated.open_gate()
+    simulated.until(lambda: simulated.dead("sound") and simulated.empty("sound") and simulated.empty("sms"))
+    assert simulated.reasons("sound").keys() == {killer}
+    assert (simulated.ns(), set(attempts(simulated, 3))) == ([3], {1})
+    mended(simulated, "mail")
+    simulated.until(lambda: simulated.empty("mail"))
+    assert attempts(simulated, 2) == [1]
+    assert simulated.stop(consumer) == 0
+
+
+def test_a_suspect_whose_worker_cannot_start_goes_back_marked(simulated: SimulatedStage) -> None:
+    simulated.consumer("--all", app=APP)
+    simulated.publish("sms", {"n": 3, "do": "gate"})
+    simulated.until(lambda: 3 in simulated.ns("begin"))
+    away(simulated, "sms")
+    simulated.publish("sound", {"n": 1, "do": "segfault"})
+    simulated.until(lambda: simulated.broker.peek("sms", 1))
+    assert h.marked(simulated.broker.peek("sms", 1)[0].headers)
+    simulated.open_gate()
+    mended(simulated, "sms")
+    simulated.until(lambda: simulated.dead("sound") and simulated.empty("sms"))
+    assert (simulated.ns(), attempts(simulated, 3)) == ([3], [1, 1])
+
+
+def test_its_start_fails_after_hours_of_work(either: Stage) -> None:
+    stage = either
+    for queue in QUEUES:
+        stage.broker.declare(queue, keys=queue == "letters")
+    consumer = stage.consumer("--all", app=APP)
+    # Of a quick queue many are taken at once.
+    stage.publish("mail", *({"n": n} for n in range(200)))
+    stage.until(lambda: len(stage.ns()) == 200)
+    stage.publish("mail", {"n": 200, "do": "gate"}, *({"n": n} for n in range(201, 205)))
+    stage.publish("letters", {"n": 500, "do": "gate"}, *({"n": n} for n in range(501, 505)), headers={h.KEY: "k"})
+    # Others of it are taken too, unless the consumer has seen for long enough how slow it has become.
+    stage.until(lambda: {200, 500} <= set(stage.ns("begin")))
+    away(stage, "mail")
+    away(stage, "letters")
+    stage.publish("sound", *({"n": n} for n in range(300, 305)))  # with the third the executor is recycled
+    # What was not begun is there for others; what is in hand is finished.
+    stage.until(lambda: stage.broker.figures("mail").ready == 4)
+    assert "mail cannot start" in stage.log()
+    stage.publish("sms", {"n": 400})
+    stage.publish("sound", {"n": 401})
+    stage.until(lambda: {400, 401} <= set(stage.ns()))
+    assert pids(stage, 401) == pids(stage, 400) != pids(stage, 0)
+    stage.open_gate()
+    stage.until(lambda: 200 in stage.ns())
+    mended(stage, "mail")
+    mended(stage, "letters")
+    stage.until(lambda: {204, 504} <= set(stage.ns()))  # RabbitMQ does not tell what is in hand
+    assert sorted(stage.ns()) == [*range(205), *range(300, 305), 400, 401, *range(500, 505)]
+    assert [n for n in stage.ns() if n >= 500] == [*range(500, 505)]
+    assert set(attempts(stage, *range(205), *range(500, 505))) == {1}
+    assert stage.dead("mail") == stage.dead("letters") == []
+    assert stage.stop(consumer) == 0

@@ -1,0 +1,74 @@
+"""What a worker can do does not depend on the other queues."""
+
+import signal
+
+import pytest
+
+from tests.core.consumer.stage import Stage, children
+
+APP = "tests.apps.neighbours"
+QUEUES = (
+    "opens_in_start",
+    "opens_in_start_for_batches",
+    "signals",
+    "signals_in_start",
+    "connection_of_import",
+    "attribute_of_thread",
+    "handles_in_loop",
+)
+
+
+def test_all_together(stage: Stage) -> None:
+    for queue in QUEUES:
+        stage.publish(queue, 1)
+    consumer = stage.consumer("--all", app=APP)
+    stage.until(lambda: set(stage.ns()) == set(QUEUES) and all(map(stage.empty, QUEUES)))
+    assert "attempt 1 failed" not in stage.log()
+    assert "cannot start" not in stage.log()
+    assert "runs again, and no attempt is counted" in stage.log()
+    # New code needs no second failure to know who needs the main thread.
+    moves = stage.log().count("needs the main thread")
+    consumer.send_signal(signal.SIGHUP)
+    stage.until(lambda: "loaded the new code" in stage.log())
+    for queue in QUEUES:
+        stage.publish(queue, 1)
+    stage.until(lambda: len(stage.ns()) == 2 * len(QUEUES) and all(map(stage.empty, QUEUES)))
+    assert stage.log().count("needs the main thread") == moves <= 5
+    assert stage.stop(consumer) == 0
+    assert stage.effects("stop")
+    assert all(effect["same"] for effect in stage.effects("stop"))
+
+
+@pytest.mark.parametrize(
+    "queues",
+    [("signals", "connection_of_import"), ("signals_in_start", "signals")],
+)
+def test_two_that_need_the_main_thread(either: Stage, queues: tuple[str, str]) -> None:
+    stage = either
+    for queue in queues:
+        stage.publish(queue, 1)
+    consumer = stage.consumer("--queue", queues[0], "--queue", queues[1], app=APP)
+    stage.until(lambda: set(stage.ns()) == set(queues) and all(map(stage.empty, queues)))
+    assert "attempt 1 failed" not in stage.log()
+    stage.until(lambda: len(children(consumer.pid)) == 2)
+    assert stage.stop(consumer) == 0
+
+
+def test_one_needs_the_main_thread_when_new_code_has_taken_over(stage: Stage) -> None:
+    """The old code has no further executors then."""
+    consumer = stage.consumer("--queue", "signals", "--queue", "connection_of_import", app=APP)
+    stage.publish("signals", 2)
+    stage.until(lambda: stage.ns("begin"))
+    consumer.send_signal(signal.SIGHUP)
+    stage.until(lambda: "loaded the new code" in stage.log())
+    stage.open_gate()
+    stage.until(lambda: stage.ns() == ["signals"] and stage.empty("signals"))
+    stage.until(lambda: len(children(consumer.pid)) == 2)
+    assert stage.stop(consumer) == 0
+
+
+def test_the_text_of_an_exception_gives_no_further_attempt(stage: Stage) -> None:
+    stage.publish("quotes", "signal only works in main thread of the main interpreter")
+    stage.consumer("--queue", "quotes", "--queue", "signals", app=APP)
+    stage.until(lambda: stage.dead("quotes"))
+    assert stage.ns("begin") == ["quotes"]

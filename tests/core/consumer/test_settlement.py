@@ -1,0 +1,179 @@
+"""What becomes of an event, by what its worker does with it."""
+
+import os
+import pty
+import socket
+import time
+
+from postroom.base.wire import headers as h
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage
+
+
+def test_done_is_acknowledged_and_in_order(stage: Stage) -> None:
+    stage.publish("plain", *({"n": n} for n in range(200)))
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.ns()) == 200 and stage.empty("plain"))
+    assert stage.ns() == list(range(200))
+    assert stage.stop(consumer) == 0
+    assert stage.broker.figures("plain").dead == 0
+
+
+def test_a_failure_is_retried_then_buried_with_all_that_is_known(stage: Stage) -> None:
+    before = time.time()
+    (bad,) = stage.publish("plain", {"do": "fail", "n": 1}, headers={"tenant": "ada"})
+    (flaky,) = stage.publish("plain", {"do": "fail at first", "n": 2})
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: stage.dead("plain") and 2 in stage.ns())
+    (letter,) = stage.dead("plain")
+    assert letter.id == bad
+    assert [e["attempt"] for e in stage.effects("begin") if e["n"] == 1] == [1, 2, 3]
+    assert [e["attempt"] for e in stage.effects("begin") if e["n"] == 2] == [1, 2]
+    assert letter.headers["tenant"] == "ada"
+    assert letter.headers[h.ATTEMPTS] == 3
+    assert letter.headers[h.REASON] == "all 3 attempts failed, the last with ValueError: it does not work"
+    assert letter.headers[h.HOST] == socket.gethostname()
+    assert "in fails\n    raise ValueError" in h.text(letter.headers, h.TRACEBACK)
+    assert "postroom/core/executor" not in h.text(letter.headers, h.TRACEBACK)
+    first, died = h.moment(letter.headers, h.FIRST_FAILED), h.moment(letter.headers, h.DIED)
+    assert first is not None
+    assert died is not None
+    assert before < first < died < time.time()
+    assert flaky not in stage.reasons("plain")
+
+
+def test_rubbish_and_too_large_bodies_are_buried_at_once(stage: Stage) -> None:
+    bad = stage.publish(
+        "plain",
+        b"no json",
+        b"",
+        b"[1, 2]",
+        '{"n": 1}'.encode("utf-16"),
+        b"\xff\xfe",
+        b"[" * 900,
+        b'"' + b"x" * 2000 + b'"',
+    )
+    stage.publish("plain", {"n": "good"})
+    stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.dead("plain")) == len(bad) and "good" in stage.ns())
+    reasons = stage.reasons("plain")
+    assert reasons.keys() == set(bad)
+    assert reasons[bad[-1]] == "it is 2002 bytes, the queue's max_bytes is 1000"
+    assert all(reasons[one].startswith("its payload does not fit the queue: ") for one in bad[:-1])
+    assert len(stage.ns("begin")) == 1
+
+
+def test_the_signals(simulated: SimulatedStage) -> None:
+    simulated.publish("plain", {"do": "snooze", "n": 1}, {"do": "drop", "n": 3})
+    (bury,) = simulated.publish("plain", {"do": "bury", "n": 2})
+    consumer = simulated.consumer("--queue", "plain")
+    simulated.until(lambda: 1 in simulated.ns() and simulated.dead("plain"))
+    simulated.until(lambda: simulated.empty("plain"))
+    assert [e["attempt"] for e in simulated.effects("begin") if e["n"] == 1] == [1, 1]
+    assert simulated.reasons("plain") == {bury: "the worker buried it: nobody can mend this"}
+    assert simulated.ns("begin").count(3) == 1
+    assert "not wanted any more" in simulated.log(consumer)
+    assert "attempt 0 failed" not in simulated.log(consumer)
+    assert "runs again in 0.05 s: not yet" in simulated.log(consumer)
+
+
+def test_current_event(simulated: SimulatedStage) -> None:
+    before = time.time()
+    (its,) = simulated.publish("plain", {"do": "event"}, headers={"tenant": "ada", "n": 3})
+    simulated.consumer("--queue", "plain")
+    simulated.until(lambda: len(simulated.effects("event")) == 2)
+    first, second = simulated.effects("event")
+    assert (first["id"], first["queue"], first["attempt"]) == (its, "plain", 1)
+    assert first["headers"] == second["headers"] == {"tenant": "ada", "n": 3}
+    assert first["first_failed"] is None
+    assert second["attempt"] == 2
+    assert second["first_failed"] > before
+    assert 0 <= first["age"] < second["age"]
+
+
+RAISED = {
+    "silent": "tests.apps.acts.Silent: (its text cannot be read: RuntimeError)",
+    "unspeakable": "the worker buried it: (its text cannot be read: RuntimeError)",
+    "surrogate": "ValueError: caf\\udce9",
+    "huge": "[… cut …]",
+    "many causes": "number 2999",
+    "recurse": "RecursionError: maximum recursion depth",
+    "memory": "MemoryError",
+    "sys.exit": "SystemExit: 4",
+}
+
+
+def test_whatever_is_raised_is_a_failure(stage: Stage) -> None:
+    bad = stage.publish("plain", *({"do": do} for do in RAISED))
+    stage.publish("plain", {"n": "good"})
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.dead("plain")) == len(bad) and "good" in stage.ns())
+    letters = {letter.id: letter.headers for letter in stage.dead("plain")}
+    for event, said in zip(bad, RAISED.values(), strict=True):
+        headers = letters[event]
+        assert said in h.text(headers, h.REASON)
+        assert len(h.text(headers, h.REASON)) < 1100
+        assert len(h.text(headers, h.TRACEBACK)) <= 16_384
+        assert h.number(headers, h.CRASHES) == 0
+    assert "another is started" not in stage.log(consumer)
+
+
+def test_noise_forks_and_threads_disturb_nothing(stage: Stage) -> None:
+    stage.publish("plain", *({"do": do, "n": n} for n, do in enumerate(["noise", "fork"] * 5)))
+    consumer = stage.consumer("--queue", "plain")
+    stage.until(lambda: len(stage.ns()) == 10 and stage.empty("plain"))
+    assert stage.stop(consumer) == 0
+    assert stage.dead("plain") == []
+
+
+def test_versions(simulated: SimulatedStage) -> None:
+    simulated.publish("guests", {"mail": "a@x"}, {"n": 1})
+    simulated.publish("guests", {"email": "b@x"}, headers={h.VERSION: 2})
+    (newer,) = simulated.publish("guests", {"address": {"email": "c@x"}}, headers={h.VERSION: 3})
+    (broken,) = simulated.publish("guests", {"mail": 7})
+    simulated.consumer("--queue", "guests", app="tests.apps.versions")
+    simulated.until(lambda: len(simulated.dead("guests")) == 2 and simulated.broker.figures("guests").delayed == 1)
+    assert sorted(e["email"] for e in simulated.effects("guest")) == ["a@x", "b@x"]
+    assert newer not in simulated.reasons("guests")
+    ((_, waiting),) = simulated.broker.peek_delayed("guests", 1)
+    assert (waiting.id, h.ATTEMPTS in waiting.headers) == (newer, False)
+    unknown = "its payload has version 3, and this worker knows version 2"
+    assert h.text(waiting.headers, h.LAST_ERROR) == f"waits for newer code: {unknown}"
+    assert f"guests {newer} waits for newer code, next try in " in simulated.log()
+    assert broken in simulated.reasons("guests")
+    assert any(
+        "upgrade() from version 1 raised KeyError" in reason for reason in simulated.reasons("guests").values()
+    )
+
+
+def test_a_worker_that_only_seems_to_consume_loses_nothing(simulated: SimulatedStage) -> None:
+    simulated.publish("wrapped", {"n": 1})
+    simulated.consumer("--queue", "wrapped", app="tests.apps.wrapped")
+    simulated.until(lambda: simulated.dead("wrapped"))
+    (reason,) = simulated.reasons("wrapped").values()
+    assert "TypeError: the worker returned a coroutine" in reason
+
+
+def test_publishing_from_inside_consume(stage: Stage) -> None:
+    stage.publish("sends", {"n": 1})
+    stage.publish("tasks", {"do": "publish"})
+    stage.consumer("--queue", "sends", "--queue", "tasks", "--queue", "plain")
+    stage.until(lambda: len(stage.ns()) == 3)
+    assert sorted(map(str, stage.ns())) == ["1", "None", "from a task"]
+    stage.until(lambda: stage.empty("plain"))
+
+
+def test_a_line_an_event_on_a_terminal(stage: Stage) -> None:
+    """Also for one that was done behind a longer one, and acknowledged before it was reported."""
+    ids = stage.publish("plain", *({"n": n} for n in range(300)), {"do": "gate", "n": "gate"})
+    ours, theirs = pty.openpty()
+    stage.consumer("--queue", "plain", terminal=theirs)
+    os.close(theirs)
+    stage.until(lambda: "gate" in stage.ns("begin") and stage.broker.figures("plain").in_hand == 1)
+    stage.open_gate()
+    stage.until(lambda: stage.empty("plain"))
+    said = b""
+    while said.count(b"\n") < 301:
+        said += os.read(ours, 4096)
+    assert [line.split()[:3] for line in said.decode().splitlines()] == [["plain", each, "ok"] for each in ids]
+    os.close(ours)

@@ -1,0 +1,185 @@
+"""Time limits: soft, hard, and what they spare."""
+
+import time
+
+import pytest
+
+from postroom.base.wire import headers as h
+from tests.core.consumer.simulated import SimulatedStage
+from tests.core.consumer.stage import Stage, alive
+
+
+@pytest.mark.parametrize(
+    ("queue", "do"),
+    [
+        ("quick", "sleep"),
+        ("quick", "loop"),
+        ("timed_threads", "loop"),
+        ("timed_tasks", "sleep"),
+        ("timed_batch", "sleep"),
+    ],
+)
+def test_the_soft_limit_is_a_failed_attempt(stage: Stage, queue: str, do: str) -> None:
+    (late,) = stage.publish(queue, {"do": do, "n": "late"})
+    consumer = stage.consumer("--queue", queue)
+    stage.until(lambda: stage.dead(queue))
+    (letter,) = stage.dead(queue)
+    assert letter.id == late
+    assert h.number(letter.headers, h.ATTEMPTS) == 3
+    assert h.number(letter.headers, h.CRASHES) == 0
+    assert "TimeLimitReached" in h.text(letter.headers, h.REASON)
+    assert "another is started" not in stage.log(consumer)
+    stage.publish(queue, {"n": "good"})
+    stage.until(lambda: "good" in stage.ns() or any(e["ns"] == ["good"] for e in stage.effects("batch done")))
+
+
+def test_the_stacks_are_logged_once_at_half_of_the_limit(stage: Stage) -> None:
+    stage.publish("unhurried", {"do": "gate"})
+    consumer = stage.consumer("--queue", "unhurried")
+    stage.until(lambda: "acts.py" in stage.log(consumer))
+    stage.open_gate()
+    stage.until(lambda: stage.ns() and stage.empty("unhurried"))
+    log = stage.log(consumer)
+    assert log.count("the stacks of executor") == 1
+    assert log.count("acts.py") >= 1
+
+
+def test_the_stacks_are_logged_even_if_a_worker_holds_the_gil(stage: Stage) -> None:
+    stage.publish("unhurried", {"do": "in C"})
+    consumer = stage.consumer("--queue", "unhurried", "--grace", "0.3", "--kill-after", "30")
+    stage.until(lambda: "in hang_in_c" in stage.log(consumer))
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_an_executor_that_answers_gets_no_signal_for_its_stacks(simulated: SimulatedStage, is_stopping: bool) -> None:
+    """The signal's handler reads the stacks of running threads without the GIL, which can crash the process."""
+    simulated.publish("unhurried", {"do": "wait", "seconds": 3.9, "n": "long"})
+    consumer = simulated.consumer("--queue", "unhurried", "--grace", "10")
+    simulated.until(lambda: "long" in simulated.ns("begin" if is_stopping else "end"))
+    assert simulated.stop(consumer) == 0
+    assert "the stacks were requested by message" in simulated.log(consumer)
+    assert "by signal" not in simulated.log(consumer)
+
+
+@pytest.mark.parametrize(
+    ("queue", "where"),
+    [("unhurried", "in gate"), ("unhurried_tasks", "in sleep")],
+)
+def test_consumers_report_where_a_worker_is_that_runs_for_too_long(stage: Stage, queue: str, where: str) -> None:
+    stage.publish(queue, {"do": "gate" if queue == "unhurried" else "sleep"})
+    stage.consumer("--queue", queue)
+
+    def stack() -> str:
+        running = [each for report in stage.broker.reports({queue: 1}, 1) for each in report.running]
+        assert all(each.seconds > 2 for each in running if each.stack)
+        return running[0].stack if running else ""
+
+    stage.until(stack)
+    assert where in stack()
+    assert "acts.py" in stack() or "shapes.py" in stack()
+    assert "executor" not in stack()
+
+
+@pytest.mark.parametrize("do", ["swallow", "in C"])
+def test_the_hard_limit_kills(stage: Stage, do: str) -> None:
+    (late,) = stage.publish("quick", {"do": do})
+    consumer = stage.consumer("--queue", "quick", "--grace", "0.3")
+    stage.publish("quick", {"n": "good"})
+    stage.until(lambda: stage.dead("quick") and "good" in stage.ns())
+    assert stage.reasons("quick") == {late: "it killed 2 executors; the last was killed at its hard time limit"}
+    assert stage.stop(consumer) == 0
+
+
+def test_the_hard_limit_of_a_batch_buries_exactly_one(simulated: SimulatedStage) -> None:
+    ids = simulated.publish("timed_batch", {"n": 0}, {"do": "swallow"}, {"n": 2})
+    consumer = simulated.consumer("--queue", "timed_batch", "--grace", "0.3")
+    simulated.until(lambda: simulated.dead("timed_batch") and simulated.empty("timed_batch"))
+    assert simulated.reasons("timed_batch") == {
+        ids[1]: "it killed 2 executors; the last was killed at its hard time limit"
+    }
+    assert {n for done in simulated.effects("batch done") for n in done["ns"]} == {0, 2}
+    assert simulated.stop(consumer) == 0
+
+
+def test_neighbours_get_their_grace_and_are_not_counted(simulated: SimulatedStage) -> None:
+    (late,) = simulated.publish("timed_threads", {"do": "swallow", "n": "late"})
+    simulated.publish("timed_threads", {"do": "wait", "seconds": 0.4, "n": "neighbour"})
+    consumer = simulated.consumer("--queue", "timed_threads", "--grace", "0.5")
+    simulated.until(lambda: "late" in simulated.ns("begin"))
+    # The last of them begin before the hard limit and go on after it.
+    simulated.publish("timed_threads", *({"do": "wait", "seconds": 0.4, "n": n} for n in range(12)))
+    simulated.until(lambda: simulated.dead("timed_threads") and simulated.empty("timed_threads"))
+    assert simulated.reasons("timed_threads").keys() == {late}
+    assert set(range(12)) | {"neighbour"} <= set(simulated.ns())
+    assert simulated.stop(consumer) == 0
+
+
+def test_a_hard_limit_ends_the_whole_group(stage: Stage) -> None:
+    stage.publish("quick", {"do": "grandchild"})
+    stage.consumer("--queue", "quick", "--grace", "0.2")
+    stage.until(lambda: stage.effects("grandchild"))
+    child = stage.effects("grandchild")[0]["child"]
+    stage.until(lambda: not alive(child))
+
+
+def test_decoding_is_limited_too(stage: Stage) -> None:
+    """A validator that never returns, and one that segfaults, in a batch."""
+    bad = stage.publish("guarded", {"how": "spin"}, {"how": "segfault"}, {"how": "key error"})
+    stage.publish("guarded", {"how": "good"})
+    bad += stage.publish("guarded_batch", {"how": "spin"}, {"how": "segfault"}, {"how": "key error"})
+    stage.publish("guarded_batch", {"how": "good"})
+    stage.consumer("--all", app="tests.apps.guarded")
+    stage.until(lambda: len(stage.dead("guarded")) == 3 and len(stage.dead("guarded_batch")) == 3)
+    stage.until(lambda: len(stage.effects("guarded")) == 2)
+    reasons = stage.reasons("guarded") | stage.reasons("guarded_batch")
+    assert reasons.keys() == set(bad)
+    for one in (0, 3):
+        assert "TimeLimitReached" in reasons[bad[one]]
+        assert "SIGSEGV" in reasons[bad[one + 1]]
+        assert "KeyError" in reasons[bad[one + 2]]
+
+
+def pooled(stage, *flags):
+    return stage.consumer(
+        "--queue", "first", "--queue", "hurried", "--queue", "batches", *flags, app="tests.apps.pooled"
+    )
+
+
+def test_an_events_timeout_replaces_that_of_its_queue(simulated):
+    (short,) = simulated.publish("first", {"do": "loop"}, headers={h.TIMEOUT: 0.25})
+    simulated.publish("hurried", {"do": "wait", "seconds": 1, "n": "long"}, headers={h.TIMEOUT: 60})
+    simulated.publish("batches", {"n": "a"}, headers={h.TIMEOUT: 0.2})
+    simulated.publish("batches", {"do": "wait", "seconds": 1, "n": "b"})
+    pooled(simulated)
+    simulated.until(lambda: simulated.dead("first") and {"long", "a", "b"} <= set(simulated.ns()))
+    assert "TimeLimitReached: over its limit of 0.25 s" in simulated.reasons("first")[short]
+    assert simulated.dead("hurried") == simulated.dead("batches") == []
+    assert "another is started" not in simulated.log()
+
+
+@pytest.mark.parametrize("do", ["swallow", "in C"])
+def test_an_events_hard_timeout_does_not_wait_for_other_events(simulated, do):
+    simulated.publish("first", {"do": "gate", "n": "neighbour"})
+    pooled(simulated, "--processes", "1", "--threads", "2", "--kill-after", "3600")
+    simulated.until(lambda: simulated.ns("begin"))
+    (late,) = simulated.publish("first", {"do": do}, headers={h.TIMEOUT: 0.2, h.HARD_TIMEOUT: 0.6})
+    simulated.until(lambda: simulated.dead("first"))
+    simulated.open_gate()
+    simulated.until(lambda: simulated.ns() == ["neighbour"])
+    assert simulated.reasons("first").keys() == {late}
+    assert "killed at its hard time limit" in simulated.reasons("first")[late]
+    assert f"is killed because of first {late}; interrupted with it" in simulated.log()
+    assert {effect["attempt"] for effect in simulated.effects("begin")} == {1}
+
+
+def test_an_events_hard_timeout_may_be_later_than_the_usual_one(simulated):
+    simulated.publish("first", {"do": "swallow"}, headers={h.TIMEOUT: 0.1, h.HARD_TIMEOUT: 2})
+    pooled(simulated, "--kill-after", "0")
+    simulated.until(lambda: simulated.dead("first"))
+    assert time.monotonic() - simulated.effects("begin")[0]["at"] == pytest.approx(2.2, abs=0.2)
+
+
+def test_a_long_grace_period_does_not_postpone_the_hard_limit(simulated):
+    simulated.publish("hurried", {"do": "swallow"}, {"n": "next"})
+    pooled(simulated, "--grace", "3600", "--kill-after", "0.2")
+    simulated.until(lambda: simulated.ns() == ["next"])

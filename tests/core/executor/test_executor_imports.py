@@ -1,0 +1,10 @@
+"""Executors start often: what they import is what their workers need."""
+
+import subprocess
+import sys
+
+
+def test_only_async_workers_need_asyncio() -> None:
+    code = "import sys, postroom.core.executor.executor; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
+    assert not {"asyncio", "ssl", "hashlib", "subprocess", "tempfile"}.intersection(done.stdout.split())

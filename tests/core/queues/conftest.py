@@ -1,0 +1,14 @@
+"""A registry of each test's own."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from postroom.core.runtime import runtime
+
+
+@pytest.fixture(autouse=True)
+def own_registry() -> Iterator[None]:
+    snapshot = runtime.swap(runtime.current().copy())
+    yield
+    runtime.swap(snapshot)

@@ -1,0 +1,57 @@
+"""An outbox, the broker it leads to, and a user's session that writes to it."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from postroom import Queue, configure
+from postroom.brokers.memory import MemoryBroker
+from postroom.core.outbox.database import Database
+from postroom.core.outbox.dialect import dialect_of
+from postroom.core.relay import sources
+from postroom.core.runtime import runtime
+from testbed.database import Database as Server
+
+URL = "memory://drain"
+
+
+@pytest.fixture
+def broker() -> Iterator[MemoryBroker]:
+    known = runtime.swap(runtime.current().copy())
+    configure(broker=URL)
+    its = MemoryBroker(URL)
+    its.reset()
+    yield its
+    its.reset()
+    runtime.swap(known)
+    configure()
+
+
+@pytest.fixture
+def jobs(broker: MemoryBroker) -> Queue[int]:
+    return Queue("jobs", int)
+
+
+def opened(server: Server) -> Database:
+    """A connection of its own, in autocommit."""
+    connection = server.connect()
+    dialect = dialect_of(connection)
+    sources._to_autocommit(connection, dialect)
+    return Database("shop", connection, dialect, connection.close)
+
+
+@pytest.fixture
+def outbox(database: Server) -> Iterator[Database]:
+    its = opened(database)
+    its.create_tables()
+    yield its
+    its.close()
+
+
+@pytest.fixture
+def session(database: Server, outbox: Database) -> Iterator[Any]:
+    """A user's connection, which is in a transaction whenever something was written."""
+    connection = database.connect()
+    yield connection
+    connection.close()
