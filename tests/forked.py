@@ -31,8 +31,8 @@ from typing import IO, Any
 
 Ended = subprocess.CompletedProcess[str]
 
-APART = ("__main__", "django", "processors", "testing")
-"""Packages that only some commands can import, because they need Django's settings or pytest."""
+APART = ("__main__", "django", "legacy", "processors", "testing")
+"""Packages that only some commands can import, because they need Django's settings or pytest, or that none needs."""
 
 DJANGO = ("django.core.management.commands.migrate", "django.db.backends.sqlite3.base")
 

@@ -1,6 +1,7 @@
 """Everything in docs/reference/public-interface.md exists, and the page lists all that users are told to use."""
 
 import json
+import pickle
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import postroom
 from tests.public_interface import FOR_PROGRAMS, FOR_USERS, STARTED, listed
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -83,3 +85,10 @@ def test_a_running_process_can_start_its_children_by_their_old_names(module, tmp
     command = [sys.executable, "-m", module, "no descriptor", "", ""]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
     assert "invalid literal for int() with base 10: 'no descriptor'" in done.stderr
+
+
+@pytest.mark.parametrize("name", sorted(PUBLIC["postroom.queues.signals"]))
+def test_stored_results_name_an_exception_by_the_path_of_the_releases(name):
+    kind = getattr(postroom, name)
+    assert kind.__module__ == "postroom.queues.signals"
+    assert pickle.loads(pickle.dumps(kind)) is kind

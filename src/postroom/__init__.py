@@ -97,6 +97,8 @@ __all__ = [
 
 __version__ = "0.1.0"
 
+__path__.append(f"{__path__[0]}/legacy")
+
 # The runtime is assembled here and nowhere else. It connects to nothing, and loads no extension, until it is used.
 # Django's own extension is listed here, because the package ``extensions`` is below ``django`` and must not know it.
 _DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections", module="postroom.django.project")

@@ -51,7 +51,8 @@ IMPORTED = {"django", "aiohttp", "postroom.live.hub"} & set(sys.modules)
 @pytest.fixture(autouse=True)
 def patient_search(monkeypatch):
     # The page shows what it has found after a fraction of a second, which on a busy machine may be nothing.
-    monkeypatch.setattr("postroom.operate.events.search.time", SimpleNamespace(**vars(time) | {"monotonic": lambda: 0.0}))
+    stopped = SimpleNamespace(**vars(time) | {"monotonic": lambda: 0.0})
+    monkeypatch.setattr("postroom.operate.events.search.time", stopped)
 
 
 @pytest.fixture(autouse=True)

@@ -59,5 +59,7 @@ def test_a_task_that_kills_its_process_does_not_run_for_ever(tmp_path: Path) -> 
         worker.communicate(timeout=PATIENCE)
         broker.close()
     shown = python("-c", SHOW, *ids).splitlines()
-    killed = "postroom.core.queues.signals.Bury: it killed 3 executors; the last was killed by signal SIGKILL (out of memory?)"
+    killed = (
+        "postroom.queues.signals.Bury: it killed 3 executors; the last was killed by signal SIGKILL (out of memory?)"
+    )
     assert shown == [f"FAILED|3|{killed}", "SUCCESSFUL|2"]

@@ -279,7 +279,8 @@ def test_an_interrupt_is_never_counted(postroom: Room) -> None:
 def test_the_plugin_loads_nothing_until_it_is_used() -> None:
     code = (
         "import sys, postroom.testing.plugin\n"
-        "loaded = {'postroom.testing.room', 'postroom.core.consumer.inline', 'asyncio', 'django'} & set(sys.modules)\n"
+        "loaded = {'postroom.testing.room', 'postroom.core.consumer.inline', 'asyncio', 'django'}\n"
+        "loaded &= set(sys.modules)\n"
         "sys.exit(repr(loaded) if loaded else 0)"
     )
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

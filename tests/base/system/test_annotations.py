@@ -164,7 +164,7 @@ def test_a_local_type_is_read_beside_an_unknown_name(room: Room) -> None:
 def test_only_one_module_reads_annotations() -> None:
     readers = {"get_type_hints", "get_annotations", "getfullargspec", "getcallargs", "from_callable"}
     source, found = Path(postroom.__file__).parent, []
-    for file in sorted(set(source.rglob("*.py")) - {source / "annotations.py"}):
+    for file in sorted(set(source.rglob("*.py")) - {source / "base/system/annotations.py"}):
         for node in ast.walk(ast.parse(file.read_bytes())):
             if isinstance(node, ast.ImportFrom):
                 names = {each.name for each in node.names}

@@ -1,7 +1,7 @@
 """A consumer that is deaf, and one whose watchdog is in a hurry.
 
-``python -m tests.core.consumer.deaf LOOK_SECONDS [FAULT] process_queue …``; the fault ``thread`` breaks the thread of a
-SQLite hold at its first turn.
+``python -m tests.core.consumer.deaf LOOK_SECONDS [FAULT] process_queue …``.
+The fault ``thread`` breaks the thread of a SQLite hold at its first turn.
 """
 
 import sys

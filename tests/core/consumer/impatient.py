@@ -1,4 +1,4 @@
-"""``python -m tests.core.consumer.impatient process_queue …``: with ``--until-empty``, it gives up after two seconds."""
+"""``python -m tests.core.consumer.impatient process_queue …``: its ``--until-empty`` gives up after 2 s."""
 
 import sys
 

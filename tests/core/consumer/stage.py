@@ -20,7 +20,7 @@ from testbed.waiting import PATIENCE, eventually
 from testbed.written import whole_lines
 from tests.forked import Process
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 class Stage:

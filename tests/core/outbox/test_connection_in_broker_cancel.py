@@ -68,7 +68,7 @@ class App:
         (folder / "app.py").write_text(APP)
         (folder / "ran").touch()
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("POSTROOM_")}
-        self.env |= {"URL": address, "PYTHONPATH": str(Path(__file__).parents[2])}
+        self.env |= {"URL": address, "PYTHONPATH": str(Path(__file__).parents[3])}
 
     def ran(self) -> list[str]:
         return (self.folder / "ran").read_text().split()

@@ -1,4 +1,4 @@
-"""``python -m postroom.core.executor SOCKET SCOREBOARD``: only the consumer starts it. Arguments: file descriptors."""
+"""``python -m postroom.core.executor SOCKET SCOREBOARD``: a consumer starts it, with two file descriptors."""
 
 import gc
 import sys

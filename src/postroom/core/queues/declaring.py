@@ -14,7 +14,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 _DECLARE: Final = (
-    "postroom.queues.",
+    "postroom.core.queues.",
     "postroom.extensions.flow",
     "postroom.extensions.job",
     "postroom.extensions.shared_queue",

@@ -11,9 +11,9 @@ from postroom.base.wire.headers import without_middle
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
 
-_OURS: Final = os.path.dirname(os.path.dirname(__file__))  # noqa: PTH120
+_OURS: Final = os.path.normpath(f"{__file__}/../../..")
 _AROUND_WORKERS: Final = tuple(
-    f"{_OURS}/{part}" for part in ("executor/", "extensions/", "queues/middleware.py", "django/inbox.py")
+    f"{_OURS}/{part}" for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")
 )
 
 

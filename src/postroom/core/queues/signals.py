@@ -53,3 +53,8 @@ class TimeLimitReached(BaseException):
 class EventCancelled(BaseException):
     """Raised inside ``consume`` when its event is cancelled. The event is not retried. It is not an ``Exception``, so
     that a worker's ``except Exception`` does not swallow it."""
+
+
+# Results of tasks store an exception by its path, and processes of release 92c4fb24 and earlier must find it too.
+for _kind in (Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached):
+    _kind.__module__ = "postroom.queues.signals"

@@ -16,7 +16,7 @@ class Attempt(Struct, eq=False):
     ``messages`` are the events as the broker stores them, with Postroom's own headers. ``payload`` is the worker's
     argument: a list for a batch worker. ``clock`` returns seconds since the epoch, and runs ahead in tests.
     ``restart_time_limit`` gives the worker its whole time limit again, or so many seconds (see ``restart`` in
-    ``core/executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
+    ``executor/slot.py``). ``is_stopping`` returns whether the process waits for this attempt so that it can exit.
     ``interruption`` returns the TimeLimitReached or EventCancelled for which an async worker's task was cancelled.
 
     An extension may set three fields. ``checkpointed``: this attempt has stored progress, so earlier failures no
