@@ -102,7 +102,8 @@ __path__.append(f"{__path__[0]}/legacy")
 # The runtime is assembled here and nowhere else. It connects to nothing, and loads no extension, until it is used.
 # Django's own extension is listed here, because the package ``extensions`` is below ``django`` and must not know it.
 _DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections", module="postroom.django.project")
-start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO))))
+_APPS = Builtin("apps", "postroom.processors.erasing:AppTables", module="postroom.processors")
+start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO, _APPS))))
 
 _LATE = {
     "extensions.event_status": ("EventStatus", "aevent_status", "event_status"),

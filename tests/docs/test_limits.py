@@ -35,7 +35,7 @@ def expected() -> dict[str, list[float]]:
         "a payload, as JSON": [max_bytes / MIB, *of("base.wire.message", "MAX_BODY_BYTES", unit=MIB)],
         "nesting": of("base.wire.codec", "SAFE_DEPTH"),
         "an event's headers": of(
-            "wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"
+            "base.wire.message", "MAX_HEADERS_BYTES", "MAX_HEADER_NAME_BYTES", "MAX_HEADER_TEXT_BYTES"
         ),
         "an event's id": [128, 255],  # see test_limits_without_a_constant
         "an event's name": of("base.wire.headers", "MAX_NAME_LENGTH"),

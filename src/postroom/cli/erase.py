@@ -10,7 +10,8 @@ from typing import Any
 from postroom.base.formatting import count, counted
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.events.erase import NEVER_REACHED, Report, erase
+from postroom.core.runtime.erasure import Erasure
+from postroom.operate.events.erase import NEVER_REACHED, erase
 
 from .app_and_broker import broker_for
 from .input import confirmed
@@ -29,7 +30,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> int:
     """Returns exit status 1 if the user does not confirm, or if a place may still have the value."""
     broker, value = broker_for(args), Value(args.value)
-    report = Report()
+    report = Erasure(broker, value, delete=False)
     if args.dry_run or not args.yes:
         report = erase(broker, value, delete=False)
         if args.dry_run or not report.counts:
@@ -46,7 +47,7 @@ def run(args: Any) -> int:
     return _show(report, args, "ERASED")
 
 
-def _show(report: Report, args: Any, head: str) -> int:
+def _show(report: Erasure, args: Any, head: str) -> int:
     if args.json:
         show(json_line({head.lower(): dict(report.counts), "left": report.left, "never_reached": NEVER_REACHED}))
     else:
@@ -55,5 +56,5 @@ def _show(report: Report, args: Any, head: str) -> int:
     return 1 if report.left else 0
 
 
-def _table(report: Report, head: str) -> str:
+def _table(report: Erasure, head: str) -> str:
     return table((head, "PLACE"), [(count(number), safe(place)) for place, number in report.counts.items()], (0,))

@@ -10,6 +10,8 @@ from django.db import DatabaseError
 from django.utils.module_loading import module_has_submodule
 
 from postroom.base.text.matching import Value
+from postroom.core.runtime.erasure import Erasure
+from postroom.core.runtime.extension import Extension
 from postroom.errors import PostroomError
 
 from .users import find_users, id_of
@@ -17,7 +19,15 @@ from .users import find_users, id_of
 _USER_FIELDS = (("user",), ("user_id",), ("user", "id"))
 
 
-def erase(value: Value, delete: bool) -> Counter[str]:
+class AppTables(Extension):
+    """Erases a value from the tables of the installed processors."""
+
+    def erase(self, erasure: Erasure) -> None:
+        with erasure.place("The tables of Postroom's apps"):
+            erasure.counts.update(_erase(erasure.value, erasure.delete))
+
+
+def _erase(value: Value, delete: bool) -> Counter[str]:
     """Counts the rows of each installed processor that concern the value, and with ``delete`` deletes them.
 
     These are the rows that the function ``erase`` of its module ``keep`` finds, and those that its ``forget`` deletes

@@ -1,11 +1,11 @@
 """Erasing a person."""
 
 import json
+import signal
 import sqlite3
 import time
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pika
 import pytest
@@ -17,15 +17,15 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import EventState
 from postroom.brokers.connect import connect
-from postroom.brokers.session import Delivery
-from postroom.core.history.recorder import WRITE_INTERVAL, Kept, Recorder
 from postroom.core.history.store import HistoryStore, store_of
-from postroom.core.runtime.runtime import broker
-from postroom.operate.events.contents import kept_rows
+from postroom.core.runtime.extension import Extension
+from postroom.core.runtime.runtime import broker, current
+from postroom.errors import BrokerError
+from postroom.extensions.flows.contents import kept_rows
 from postroom.operate.events.erase import erase
 from postroom.operate.events.search import Query, search
 from postroom.testing.room import Room
-from testbed.waiting import PATIENCE, eventually
+from testbed.waiting import PATIENCE
 from tests.project import PATIENT_FLUSH, Project
 
 from .test_outbox import Shop
@@ -96,25 +96,57 @@ def test_the_history_the_outbox_and_the_audit_log_forget_the_value(tmp_path: Pat
     assert "name its field" in shop.command("erase", "1", "--yes").err
 
 
-def test_an_attempt_that_a_consumer_has_not_written_yet_is_erased(
-    own_registry: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def sleep(seconds: float) -> None:
-        """Lasts until the next write, which a busy machine may delay."""
-        assert seconds > WRITE_INTERVAL
-        eventually(store.find)
+@pytest.mark.parametrize(("outage", "is_left"), [(0, False), (6, False), (60, True)])
+def test_it_waits_until_the_consumers_have_written_their_attempts(simulated, monkeypatch, outage, is_left):
+    append, down_until = HistoryStore.append, [0.0]
 
-    monkeypatch.setattr("postroom.operate.events.erase.time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
+    def append_unless_down(*arguments):
+        if time.monotonic() < down_until[0]:
+            raise BrokerError("the history is down")
+        return append(*arguments)
+
+    monkeypatch.setattr(HistoryStore, "append", append_unless_down)
+    monkeypatch.setenv("POSTROOM_HISTORY", f"sqlite:///{simulated.folder}/history.db")
+    simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    store = store_of(simulated.broker)
+    simulated.until(lambda: "pending" in [gap.kind for gap in store.gaps()])
+    down_until[0] = time.monotonic() + outage
+    simulated.publish("orders", {"order": "ada-4711"})
+    simulated.until(lambda: simulated.empty("orders"))
+    assert store.find() == []
+    began = time.monotonic()
+    report = erase(simulated.broker, Value("ada-4711"), delete=True)
+    assert time.monotonic() - began < min(outage, 11) + 1.5
+    assert ["could not write" in each for each in report.left] == [True] * is_left
+    assert (len(store.find()), store.find(value="ada-4711")) == (0 if is_left else 1, [])
+
+
+def test_it_says_that_a_consumer_does_not_answer(simulated):
+    consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
+    simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
+    consumer.send_signal(signal.SIGSTOP)
+    (left,) = erase(simulated.broker, Value("ada-4711"), delete=True).left
+    assert "A consumer does not answer" in left
+    consumer.send_signal(signal.SIGCONT)
+
+
+def test_an_extension_erases_its_own_store_and_one_that_fails_stops_no_other(own_registry, tmp_path):
+    class Notes(Extension):
+        def __init__(self, notes):
+            self.notes = notes
+
+        def erase(self, erasure):
+            with erasure.place("The notes"):
+                if self.notes is None:
+                    raise BrokerError("they are locked")
+                erasure.counts["notes"] += self.notes.count(erasure.value.text)
+
+    for each in (Notes(None), Notes([PEOPLE[0], PEOPLE[1]])):
+        current().extensions.install(each)
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
-        store = store_of(its)
-        recorder = Recorder(store, {"mails": Kept(details=True)}, "")
-        try:
-            eventually(lambda: any(gap.kind == "pending" for gap in store.gaps()))
-            recorder.record([Delivery("mails", events()[0], 0, None)], 0.1, "consumed")
-            erase(its, Value(PEOPLE[0]), delete=True)
-        finally:
-            recorder.close(PATIENCE)
-        assert [each.payload for each in store.find()] == [None]
+        report = erase(its, Value(PEOPLE[0]), delete=False)
+    assert report.counts == {"notes": 1}
+    assert "The notes could not be searched to the end: they are locked" in report.left
 
 
 def test_an_event_whose_attempt_fails_during_the_search_is_erased(

@@ -65,6 +65,13 @@ class KeyShare(Struct, frozen=True):
     total: int
 
 
+class HistoryProgress(Struct, frozen=True):
+    """How much of the history a consumer has recorded since its start, and how much of that it has written."""
+
+    recorded: int = 0
+    written: int = 0
+
+
 class WorkerReport(Struct, frozen=True):
     """One consumer's status for one queue. Times are in seconds. None means never, or not known yet."""
 
@@ -91,6 +98,7 @@ class WorkerReport(Struct, frozen=True):
     busiest: KeyShare | None = None  # among the events that it holds or has postponed; None if they have no keys
     disks: list[Disk] = []  # those of its disks that are nearly full
     payloads: dict[str, str] = {}  # the beginnings of those of ``running``, by id; only for those who may see them
+    history: HistoryProgress | None = None  # None from a consumer of release 92c4fb24 or earlier
 
 
 def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bool:

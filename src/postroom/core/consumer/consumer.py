@@ -181,7 +181,9 @@ class Consumer:
         self._announcer = Announcer(executors) if declared.announces else None
         self._watchdog = Watchdog(deliveries, stop.give_up)
         self._metrics = MetricsWriter(self._broker, consumer_log.metrics)
-        self._status: Status = Status(deliveries.queues, executors, self._watchdog, own_name, declared.project)
+        self._status: Status = Status(
+            deliveries.queues, executors, self._watchdog, consumer_log, own_name, declared.project
+        )
 
     async def run(self, systemd: Systemd, health: Health, reloads: bool, watch: Watch) -> int:
         """Consumes until shutdown and returns the exit status. With ``reloads``, SIGHUP reloads the code."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from postroom.base.policy.failures import places
+from postroom.base.policy.report import HistoryProgress
 from postroom.base.policy.verdict import Ack, Bury, Verdict
 from postroom.base.settings import HISTORY_OFF
 from postroom.base.text.printable import safe
@@ -50,6 +51,9 @@ class Log:
         elif declared.history.url != HISTORY_OFF:
             self._history = Recorder(HistoryStore(broker, declared.history), kept, declared.release)
         self.metrics.unrecorded = self._history is None
+
+    def history_progress(self) -> HistoryProgress:
+        return HistoryProgress() if self._history is None else self._history.progress()
 
     async def finish(self) -> None:
         """Writes the rest of the history at shutdown."""

@@ -16,6 +16,7 @@ from postroom.core.executor.protocol import GetStacks
 
 from .executor_process import Busy
 from .executors import Executors
+from .log import Log
 from .memory import ExecutorMemory
 from .queue_state import QueueState
 from .watchdog import Watchdog
@@ -37,6 +38,7 @@ class Status:
         queues: Mapping[str, QueueState],
         executors: Executors,
         watchdog: Watchdog,
+        log: Log,
         name: str,
         project: list[str],
     ) -> None:
@@ -48,6 +50,7 @@ class Status:
         self._queues = queues
         self._executors = executors
         self._watchdog = watchdog
+        self._log = log
         self._name = f"{name} on {socket.gethostname()}"
         self._room: set[str] = set()
         self._able: dict[str, float] = {}  # when an executor was last seen to be ready, by the queue's name
@@ -145,6 +148,7 @@ class Status:
             busiest=self._busiest(queue),
             disks=self._disks,
             payloads=self._payloads(queue, {its.event for its in running}),
+            history=self._log.history_progress(),
         )
 
     def _payloads(self, queue: QueueState, ids: set[str]) -> dict[str, str]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.policy.report import HistoryProgress
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow, Segment
@@ -64,7 +65,7 @@ class Recorder:
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
         # Each counter has one thread that changes it, and a deque is thread-safe, so ``record`` needs no lock.
         self._buffer: deque[tuple[list[Attempt], int]] = deque()
-        self._added = self._taken = 0  # bytes
+        self._added = self._taken = self._written = 0  # bytes
         self._refused = self._reported = 0  # calls of ``record`` that found the buffer full
         self._began = self._packed_until = time.time()
         self._written_until = 0.0
@@ -116,6 +117,9 @@ class Recorder:
         self._lines.setdefault((queue, event_id), []).append(line)
         if len(self._lines) > MAX_LOGGING:
             del self._lines[next(iter(self._lines))]
+
+    def progress(self) -> HistoryProgress:
+        return HistoryProgress(self._added, self._written)
 
     def close(self, seconds: float) -> None:
         """Writes what is buffered, and waits for that for up to ``seconds``."""
@@ -215,6 +219,7 @@ class Recorder:
             self._since_maintenance += sum(each.size for each in segments)
             if self._since_maintenance > self._store.options.size // 20:
                 self._maintain()
+        self._written = self._taken
 
     def _maintain(self) -> None:
         self._since_maintenance = 0

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from postroom.base.policy.verdict import FailedAttempt
     from postroom.brokers.finding import Finding  # a process that only publishes does not need these
 
+    from .erasure import Erasure
+
 Handler = Callable[[Attempt], Any]
 """Runs an attempt and returns the worker's result. It is a coroutine function if the worker is async."""
 
@@ -178,6 +180,16 @@ class Extension:
         """Returns what ``postroom doctor`` says about this feature. Django's system checks ask too, without a
         ``broker``, and report the warnings and problems."""
         return ()
+
+    def erase_event(
+        self, erasure: "Erasure", queue: str, event_id: str, proceed: Callable[[], bool | None]
+    ) -> bool | None:
+        """Surrounds the cancellation of a waiting event that ``postroom erase`` has found. ``proceed`` cancels it in
+        the broker, and returns what ``Broker.cancel`` returns."""
+        return proceed()
+
+    def erase(self, erasure: "Erasure") -> None:
+        """Counts or erases what this extension has stored with the value. Called after the queues were searched."""
 
     def schedules(self) -> Sequence[PlannedSchedule]:
         """Returns the schedules that this extension stores. Raises PostroomError."""

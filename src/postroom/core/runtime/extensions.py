@@ -16,7 +16,7 @@ class Builtin(Struct, frozen=True):
 
     It applies to a worker whose declaration asks for ``name``, and to any event that has ``header``. With ``module``,
     it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
-    an event outside the queue, so it takes part in every cancellation, whatever the event's worker is.
+    an event outside the queue, so it takes part in every cancellation and erasure, whatever the worker is.
     """
 
     name: str
@@ -34,7 +34,7 @@ class Extensions:
         self.headers = frozenset(each.header for each in catalog if each.header is not None)
         """The headers that trigger a built-in extension."""
         self.stateful = tuple(each.name for each in catalog if each.stores_state)
-        """The names to select whenever an event is cancelled."""
+        """The names to select whenever an event is cancelled or erased."""
         self.installed = list(installed)
         self._catalog = catalog
         self._by_module = {each.module: each for each in catalog if each.module is not None}

@@ -11,6 +11,7 @@ from postroom.base.wire.message import Message
 from postroom.core.queues import registry
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
+from postroom.core.runtime.erasure import Erasure
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
 from postroom.core.runtime.runtime import current
 from postroom.extensions.results.outcomes import check_table
@@ -18,7 +19,7 @@ from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
-from . import cancelling, steps
+from . import cancelling, erasing, steps
 from .failure import Failure
 from .machine import Action, Buried, Dropped, token_of
 from .signals import has_flow
@@ -78,6 +79,14 @@ class Flows(Extension):
 
     def cancel(self, request: CancelRequest, proceed: Callable[[], bool | None]) -> bool | None:
         return cancelling.cancel_event(request, proceed)
+
+    def erase_event(
+        self, erasure: Erasure, queue: str, event_id: str, proceed: Callable[[], bool | None]
+    ) -> bool | None:
+        return erasing.erase_event(erasure, queue, event_id, proceed)
+
+    def erase(self, erasure: Erasure) -> None:
+        erasing.erase(erasure)
 
 
 def _is_acknowledged(message: Message, failed: FailedAttempt) -> bool:

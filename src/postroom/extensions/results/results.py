@@ -17,6 +17,8 @@ from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 
 DEFAULT_RETENTION: Final = 7 * 86400.0
 """Seconds for which the result of a flow is kept by default."""
+CELERY_RESULTS: Final = "celery-results"
+"""Stands in the column ``queue`` of the rows of Celery's result backend."""
 MAX_RETENTION: Final = 400 * 86400.0
 """Seconds after which an inactive flow is deleted. This exceeds the longest sleep, which is a year."""
 

@@ -14,11 +14,12 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState, SweepAction
 from postroom.core.queues.queue import SIGNALS_SUFFIX
+from postroom.extensions.flows.contents import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known
 
 from . import dead, purge
-from .contents import kept_rows, mark
+from .contents import mark
 from .search import Hit, Query, Result, flow_mark, search
 
 

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from postroom.base.formatting import counted, moment
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
+from postroom.base.wire.contents import in_message
 from postroom.base.wire.message import Headers, Message, created
 from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
 from postroom.core.history.attempt import Attempt
@@ -21,12 +22,13 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.core.relay.sources import sources
 from postroom.errors import PostroomError
+from postroom.extensions.flows.contents import Kept, in_kept, kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known
 
 from . import flows
-from .contents import Kept, in_attempt, in_kept, in_message, kept_rows, mark
+from .contents import in_attempt, mark
 from .outbox import look
 
 STATES: Final = ("ready", "delayed", "running", "finished", "dead", "flow")

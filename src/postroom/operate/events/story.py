@@ -16,11 +16,10 @@ from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
 from postroom.extensions.results.discarded import is_noted, why_discarded
 from postroom.extensions.results.outcomes import why_not_kept
-from postroom.extensions.results.results import Row, results_beside
+from postroom.extensions.results.results import CELERY_RESULTS, Row, results_beside
 from postroom.extensions.results.states import ResultState
 from postroom.operate.queue_names import known
 
-from .contents import CELERY_RESULTS
 from .search import STATES, Hit, Query, Result, finished_hit, history_gaps, hit_of, outbox_gaps, search
 
 MAX_ATTEMPTS: Final = 100

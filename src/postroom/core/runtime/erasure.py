@@ -1,0 +1,33 @@
+"""One run of ``postroom erase``, as the extensions see it."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from postroom.base.text.matching import Value
+from postroom.brokers.base import Broker
+from postroom.errors import PostroomError
+
+
+class Erasure:
+    """Collects what each store has found of ``value``. Without ``delete``, the stores only count."""
+
+    def __init__(self, broker: Broker, value: Value, delete: bool) -> None:
+        self.broker = broker
+        self.value = value
+        self.delete = delete
+        self.counts: Counter[str] = Counter()
+        """How many items each place has, or how many were erased there."""
+        self.left: list[str] = []
+        """A sentence for each place that may still have the value."""
+        self.kept: defaultdict[str, set[str]] = defaultdict(set)
+        """The ids of the matching events, by queue, that ``Extension.erase_event`` has left for ``erase``."""
+
+    @contextmanager
+    def place(self, name: str) -> Iterator[None]:
+        """Surrounds the work on one store. If that raises PostroomError, the store is reported as left, and the
+        erasure goes on."""
+        try:
+            yield
+        except PostroomError as error:
+            self.left.append(f"{name} could not be searched to the end: {error}")
