@@ -14,8 +14,8 @@ from postroom import Queue
 from postroom.processors.publisher import BackgroundPublisher
 
 from .kinds import kind_of
+from .legacy_kinds import released_kind_of
 from .queues import Occurred, Report, browser_errors, errors
-from .released_kinds import released_kind_of
 from .report import MOST_PUBLIC_CHARACTERS, report_of
 from .sentry_event import tags_of
 

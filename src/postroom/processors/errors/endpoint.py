@@ -14,7 +14,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from .collect import collect_lost, collect_public
 from .envelope import Envelope, Item, Refused, key_of, lost_of, read_event, unpacked
-from .senders import MOST_A_MINUTE, may_send
+from .rate_limit import MOST_A_MINUTE, may_send
 
 log = logging.getLogger("postroom")
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from . import steady
+from . import normalize
 from .queues import Frame, Report
 from .sentry_event import (
     NO_ERRORS,
@@ -83,10 +83,10 @@ def _usual_kind(event: Json, mask: bool) -> list[str]:
     if not exceptions:
         log = as_dict(event.get("logentry") or event.get("message"))  # Java's library uses the other name
         text = str(log.get("message") or message_of(event))
-        if log.get("params") and not steady.has_words(text):
+        if log.get("params") and not normalize.has_words(text):
             text = message_of(event)
         elif log.get("params"):  # they are apart, so what remains is the program's own text
-            return [str(event.get("logger")), steady.template(text)]
+            return [str(event.get("logger")), normalize.template(text)]
         return [str(event.get("logger")), *_said(text, mask)]
     raised = []
     for each in exceptions:
@@ -125,10 +125,10 @@ def _raised_at(
     exception: str, message: str, file: str, function: str, line: str, platform: str, mask: bool
 ) -> list[str]:
     is_script, has_traceback = platform in _SCRIPTS, platform not in _WITHOUT_TRACEBACKS
-    function = steady.code_name(function[:300])
+    function = normalize.code_name(function[:300])
     folder, _, name = file.partition("?")[0][-300:].replace("\\", "/").rpartition("/")
     is_file = is_script or re.search(r"\.\w{1,4}$", name)
-    name = steady.file_name(name) if is_file else steady.code_name(name)
+    name = normalize.file_name(name) if is_file else normalize.code_name(name)
     if is_script:
         # Of Cart.checkout and t.checkout, only the last part keeps its name.
         function = re.split(r"[. ]", function.partition(" [as ")[0].removesuffix(" code"))[-1]
@@ -139,19 +139,19 @@ def _raised_at(
     folder = re.sub(r"^[\w-]+://[^/]*", "", folder).rpartition("/")[2]
     if is_script and folder and "." not in name:
         name = ""  # a page with a script in it, such as /orders/17
-    place = [exception, f"{re.sub('[0-9]', '', steady.file_name(folder))}/{name}"]
+    place = [exception, f"{re.sub('[0-9]', '', normalize.file_name(folder))}/{name}"]
     if exception in _OF_THE_LANGUAGE.get(platform, ()):
-        mask = mask and is_script and not steady.names_code(message[: steady.LONGEST])
-        return [*place, function, *_said(message, mask, steady.message_of_code)]
+        mask = mask and is_script and not normalize.names_code(message[: normalize.LONGEST])
+        return [*place, function, *_said(message, mask, normalize.message_of_code)]
     if function in ("", "?", "<unknown>"):
         return [*place, *_said(message, mask)]
     if not has_traceback:
         return [*place, function, *_said(message, mask)]
     said, *codes = _said(message, mask) if mask else [message]
-    return [*place, function, steady.what_went_wrong(said), *codes]
+    return [*place, function, normalize.what_went_wrong(said), *codes]
 
 
-def _said(message: str, mask: bool, simplify: Callable[[str], str] = steady.without_names) -> list[str]:
+def _said(message: str, mask: bool, simplify: Callable[[str], str] = normalize.without_names) -> list[str]:
     """Returns the parts of a kind that come from a message."""
-    message, codes = steady.masked(message[: steady.LONGEST]) if mask else (message, ())
+    message, codes = normalize.masked(message[: normalize.LONGEST]) if mask else (message, ())
     return [simplify(message), *codes]

@@ -63,7 +63,7 @@ class Occurred:
 
     ``public``: they came with the public key, as those of browsers do, so a stranger can have invented them."""
 
-    kind: str  # for the first release: see released_kinds.py
+    kind: str  # for the first release: see legacy_kinds.py
     report: Report
     count: int
     last: float

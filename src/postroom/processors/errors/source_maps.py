@@ -17,9 +17,9 @@ import msgspec
 
 from .debug_ids import with_debug_id
 from .kinds import kind_of_report
+from .legacy_kinds import released_kind_of_report
 from .models import SourceMap
 from .queues import Frame, Occurred, Raised
-from .released_kinds import released_kind_of_report
 from .secrets import without_literals
 
 AROUND = 5

@@ -14,7 +14,7 @@ from postroom.processors.rows import lock
 from .keep import delete_old
 from .kinds import innermost, kind_of_report
 from .models import ErrorKind, ErrorSample
-from .news import plan_mail, send_mails
+from .notifications import plan_mail, send_mails
 from .queues import About, News, Occurred, Report, browser_errors, error_news, errors
 from .sentry_event import NO_ERRORS
 from .source_maps import with_sources

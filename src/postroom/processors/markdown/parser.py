@@ -14,8 +14,8 @@ from markdown_it.utils import EnvType, OptionsDict
 from postroom.processors.markdown.blocks import change_blocks
 from postroom.processors.markdown.code import highlight
 from postroom.processors.markdown.emoji_codes import with_emoji
+from postroom.processors.markdown.inline import change_signs
 from postroom.processors.markdown.links import Links
-from postroom.processors.markdown.signs import change_signs
 
 SCHEMES = ("http", "https", "mailto", "tel")
 """Others may start programs on the reader's computer."""

@@ -11,9 +11,9 @@ from postroom import queue_json_publish
 from postroom.base.policy.error_groups import signature
 from postroom.processors.errors import collect
 from postroom.processors.errors.kinds import kind_of
+from postroom.processors.errors.legacy_kinds import released_kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorSample
 from postroom.processors.errors.queues import Occurred, errors
-from postroom.processors.errors.released_kinds import released_kind_of
 from postroom.processors.errors.report import report_of
 
 Event = dict[str, Any]

@@ -34,7 +34,7 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.errors import NotPublished
 from postroom.processors import publisher
-from postroom.processors.errors import collect, news, senders
+from postroom.processors.errors import collect, notifications, rate_limit
 from postroom.processors.errors.collect import publish_errors
 from postroom.processors.errors.envelope import LARGEST, LARGEST_SKIPPED
 from postroom.processors.errors.keep import delete_old, forget
@@ -68,7 +68,7 @@ def _site(postroom: Any, settings: Any, db: None) -> Iterator[None]:
     yield
     collect._site.reset()
     collect._public.reset()
-    senders._left.clear()
+    rate_limit._left.clear()
 
 
 @pytest.fixture
@@ -199,7 +199,7 @@ def test_messages_that_are_no_errors_are_shown_but_not_mailed(level: Any, keep: 
     for _ in range(2):
         collect.collect({"level": level, "message": "the job begins"})
         (message,) = keep()
-    news.send_mails("digest")
+    notifications.send_mails("digest")
     assert mail.outbox == []
     shown = "info" if level == 20 else level
     assert f"<p>{shown}</p>" in staff.get("/errors/").content.decode()
@@ -343,7 +343,7 @@ def test_an_address_may_send_a_limited_number_of_errors(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 1.0)  # the limit grows with time
-    monkeypatch.setattr(senders, "time", clock)
+    monkeypatch.setattr(rate_limit, "time", clock)
 
     def send(address: str, forwarded: str = "") -> Any:
         headers = {"X-Forwarded-For": forwarded} if forwarded else {}
@@ -357,10 +357,13 @@ def test_an_address_may_send_a_limited_number_of_errors(
     assert [send("8.8.8.8", other).status_code for other in ("1.2.3.4", "")] == [429, 429], "it invents the header"
     assert send("127.0.0.1", "invented, 8.8.8.8").status_code == 429, "behind a proxy"
     assert [send(other).status_code for other in ("8.8.4.4", "127.0.0.1", "", "2a00:1:2:3::1")] == [200] * 4
-    senders._left[senders._address(RequestFactory().get("/", REMOTE_ADDR="2a00:1:2:3::2"))] = 0, clock.monotonic()
+    rate_limit._left[rate_limit._address(RequestFactory().get("/", REMOTE_ADDR="2a00:1:2:3::2"))] = (
+        0,
+        clock.monotonic(),
+    )
     assert send("2a00:1:2:3::1").status_code == 429, "its network"
     sent, lost = sorted(keep(), key=lambda error: error.title, reverse=True)
-    assert senders.MOST_A_MINUTE + 4 <= sent.count < 2 * senders.MOST_A_MINUTE
+    assert rate_limit.MOST_A_MINUTE + 4 <= sent.count < 2 * rate_limit.MOST_A_MINUTE
     assert (lost.title, lost.count) == ("Errors were not reported: one address has sent too many", 5)
 
 
@@ -667,16 +670,16 @@ def test_further_news_waits_for_the_next_mail(keep: Keep) -> None:
         keep()
     assert len(mail.outbox) == 2, "one at once, and one after the pause"
     assert 590 < ErrorMail.objects.get(about="site").planned - time.time() <= 600
-    news.send_mails("site")
+    notifications.send_mails("site")
     assert subjects()[2:] == ["3 new errors"]
-    news.send_mails("site")
+    notifications.send_mails("site")
     assert len(mail.outbox) == 3
 
 
 def test_known_errors_are_in_the_digest(keep: Keep) -> None:
     collect.collect(event())
     keep()
-    news.send_mails("digest")
+    notifications.send_mails("digest")
     assert len(mail.outbox) == 1
     collect.collect(event())
     keep()
