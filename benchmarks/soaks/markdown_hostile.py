@@ -23,7 +23,7 @@ from markdown_it import MarkdownIt
 from playwright.sync_api import sync_playwright
 
 from benchmarks.result import Result, progress
-from postroom.processors.markdown import LONGEST, render
+from postroom.processors.markdown import MAX_TEXT_LENGTH, render
 
 RUNS = (
     "<script>hit()</script>",
@@ -105,7 +105,10 @@ def run(short: bool = False) -> Result:
 
     texts = [*attacks(), *bombs()]
     chance = random.Random(12)
-    mixed = ["".join(chance.choices([*attacks(), *REPEATED], k=3000))[:LONGEST] for _ in range(10 if short else 500)]
+    mixed = [
+        "".join(chance.choices([*attacks(), *REPEATED], k=3000))[:MAX_TEXT_LENGTH]
+        for _ in range(10 if short else 500)
+    ]
     texts = (texts[::6] if short else texts) + mixed
     pages: list[str] = []
     slowest = (0.0, "")
@@ -138,21 +141,21 @@ def attacks() -> Iterator[str]:
 def bombs() -> Iterator[str]:
     """Texts of the greatest length that is rendered: something again and again, and some with a purpose."""
     for text in REPEATED:
-        yield (text * LONGEST)[:LONGEST]
-    half = LONGEST // 2
+        yield (text * MAX_TEXT_LENGTH)[:MAX_TEXT_LENGTH]
+    half = MAX_TEXT_LENGTH // 2
     yield "[" * half + "]" * half
     yield "*" * half + "a" + "*" * (half - 1)
     yield "\n".join(" " * (2 * depth) + "- a" for depth in range(95))
     yield "\n".join(">" * depth + "a" for depth in range(135))
     yield "".join("`" * length + " " for length in range(1, 140))
-    yield "".join(f"[{number}]: /\n" for number in range(LONGEST // 10))
+    yield "".join(f"[{number}]: /\n" for number in range(MAX_TEXT_LENGTH // 10))
     yield f"[a]: /{'u' * 1900}\n\n" + "[a]" * 2600  # a long link, used many times
     yield f"[a]: /u '{'&' * half}'\n\n" + "[a]" * 1600
     for columns in (5, 50, 300, 1200):  # rows that are shorter than the first one
-        yield ("|a" * columns + "|\n" + "|-" * columns + "|\n" + "a\n" * LONGEST)[:LONGEST]
+        yield ("|a" * columns + "|\n" + "|-" * columns + "|\n" + "a\n" * MAX_TEXT_LENGTH)[:MAX_TEXT_LENGTH]
     hosts = ("".join(chr(0x4E00 + 7 * number) for number in range(length)) for length in (60, 600, 1900))
     for host in hosts:
-        yield (f"https://{host}.com " * 200)[:LONGEST]
+        yield (f"https://{host}.com " * 200)[:MAX_TEXT_LENGTH]
     yield "a" * 10_000_000
 
 

@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from postroom.processors.markdown import LONGEST, render
+from postroom.processors.markdown import MAX_TEXT_LENGTH, render
 from postroom.processors.markdown.apps import check_libraries
 
 EMOJI = {":tada:": "🎉", ":+1:": "👍", ":white_check_mark:": "✅", ":t-rex:": "🦖", ":fire:": "🔥"}
@@ -233,7 +233,7 @@ def test_plain_text() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["*a* <b>" * LONGEST, f"[a]: /{'b' * 1900}\n\n*a* <b>{'[a]' * 1000}"], ids=["text", "html"]
+    "text", ["*a* <b>" * MAX_TEXT_LENGTH, f"[a]: /{'b' * 1900}\n\n*a* <b>{'[a]' * 1000}"], ids=["text", "html"]
 )
 def test_what_is_too_long_is_shown_as_it_was_written(text: str) -> None:
     found = render(text)

@@ -6,11 +6,13 @@ from itertools import count
 
 WIDTH, HEIGHT = 720, 220
 LEFT, RIGHT, TOP, BOTTOM = 56, 28, 18, 34
-DATES, ROW = 84, 24  # of a timeline: the room for its dates, and the height of a day
+DATE_WIDTH, ROW_HEIGHT = 84, 24  # of a timeline's column of dates, and of each day's row
 
 
 @dataclass(frozen=True)
 class Bar:
+    """A rectangle in a chart. ``label`` is its tooltip."""
+
     label: str
     x: float
     y: float
@@ -20,6 +22,8 @@ class Bar:
 
 @dataclass(frozen=True)
 class Label:
+    """A text on an axis, with its position."""
+
     text: str
     x: float
     y: float
@@ -27,7 +31,8 @@ class Label:
 
 @dataclass(frozen=True)
 class Chart:
-    """``across``: labels of the horizontal axis. ``up``: those of the vertical one, each with a line."""
+    """The geometry of a chart. ``across`` holds the labels of the horizontal axis, and ``up`` those of the vertical
+    axis, each of which has a grid line."""
 
     bars: list[Bar]
     across: list[Label]
@@ -39,7 +44,8 @@ class Chart:
 
 
 def bar_chart(columns: list[tuple[str, int]], every: int) -> Chart:
-    """A chart of (label, number). Each ``every``-th column has its label on the axis, counted from the last."""
+    """Returns a bar chart of (label, value) pairs. Every ``every``-th column, counted from the last, is labelled on
+    the axis."""
     top = _round_up(max((number for _, number in columns), default=0))
     floor = HEIGHT - BOTTOM
     step = (WIDTH - LEFT - RIGHT) / max(1, len(columns))
@@ -55,8 +61,8 @@ def bar_chart(columns: list[tuple[str, int]], every: int) -> Chart:
 
 
 def timeline(spans: list[tuple[datetime, datetime]], days: list[date], zone: tzinfo | None) -> Chart:
-    """A row for each day, with its hours from left to right, and a bar for each span."""
-    hour = (WIDTH - DATES - RIGHT) / 24
+    """Returns a chart with a row for each day, the hours from left to right, and a bar for each time span."""
+    hour = (WIDTH - DATE_WIDTH - RIGHT) / 24
     bars = []
     for start, end in spans:
         for row, day in enumerate(days):
@@ -65,13 +71,15 @@ def timeline(spans: list[tuple[datetime, datetime]], days: list[date], zone: tzi
             if first < 24 and last >= 0:
                 first, last = max(first, 0), min(last, 24)
                 label = f"{start:%H:%M} to {end:%H:%M}"
-                # A single view is a bar too.
-                place = _rounded(DATES + first * hour, row * ROW + 4, max((last - first) * hour, 4), ROW - 8)
+                # The minimum width keeps a single page view visible.
+                place = _rounded(
+                    DATE_WIDTH + first * hour, row * ROW_HEIGHT + 4, max((last - first) * hour, 4), ROW_HEIGHT - 8
+                )
                 bars.append(Bar(label, *place))
-    height = len(days) * ROW + BOTTOM
-    across = [Label(f"{at}:00", round(DATES + at * hour, 1), height - 8) for at in (0, 6, 12, 18)]
-    up = [Label(f"{day.day} {day:%b}", DATES - 8, (row + 0.5) * ROW) for row, day in enumerate(days)]
-    return Chart(bars, across, up, height, left=DATES)
+    height = len(days) * ROW_HEIGHT + BOTTOM
+    across = [Label(f"{at}:00", round(DATE_WIDTH + at * hour, 1), height - 8) for at in (0, 6, 12, 18)]
+    up = [Label(f"{day.day} {day:%b}", DATE_WIDTH - 8, (row + 0.5) * ROW_HEIGHT) for row, day in enumerate(days)]
+    return Chart(bars, across, up, height, left=DATE_WIDTH)
 
 
 def _rounded(*numbers: float) -> tuple[float, ...]:
@@ -79,5 +87,6 @@ def _rounded(*numbers: float) -> tuple[float, ...]:
 
 
 def _round_up(number: int) -> int:
-    """The next of 4, 8, 20, 40, 80, 200 …: divisible by four, so that the lines have whole numbers."""
+    """Returns the smallest of 4, 8, 20, 40, 80, 200 … that is at least ``number``. These are divisible by four, so
+    the grid lines fall on whole numbers."""
     return next(size for power in count() for first in (4, 8, 20) if (size := int(first * 10**power)) >= number)

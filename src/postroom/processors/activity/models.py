@@ -1,10 +1,10 @@
-"""What people did, and totals for the report. Times are seconds since the epoch; users are their ids as text."""
+"""The tables of the activity app. Times are seconds since the epoch, and users are their ids as text."""
 
 from django.db import models
 
 
 class UserActivity(models.Model):
-    """How often a user looked at a page with this client, and when last."""
+    """The number of a user's views of a page with one type of client, and the time of the last one."""
 
     user = models.CharField(max_length=64)
     page = models.CharField(max_length=200)
@@ -18,7 +18,7 @@ class UserActivity(models.Model):
 
 
 class UserActivityInterval(models.Model):
-    """A span in which a user was active, never pausing for longer than 15 minutes."""
+    """A time span in which a user was active, with no pause longer than 15 minutes."""
 
     user = models.CharField(max_length=64)
     start = models.FloatField()
@@ -30,11 +30,11 @@ class UserActivityInterval(models.Model):
 
 
 class Person(models.Model):
-    """When a user was last seen. Workers lock this row while they change the user's other rows."""
+    """The time at which a user was last seen. Workers lock this row while they change the user's other rows."""
 
     user = models.CharField(max_length=64, primary_key=True)
-    last_seen = models.FloatField(db_index=True)  # 0: never since ``forgotten``
-    forgotten = models.FloatField(default=0)  # what happened before is not recorded, even if it arrives later
+    last_seen = models.FloatField(db_index=True)  # 0 if not seen since ``forgotten``
+    forgotten = models.FloatField(default=0)  # when forget() was called; earlier views that arrive late are ignored
 
     class Meta:
         db_table = "activity_person"
@@ -47,7 +47,8 @@ class Period(models.TextChoices):
 
 
 class ActiveUser(models.Model):
-    """A user was active in the day, week or month that starts on this date. Counting these rows is fast."""
+    """A record that a user was active in the day, week or month that starts on a date. The report counts these rows,
+    which is fast."""
 
     period = models.CharField(max_length=5, choices=Period)
     start = models.DateField()
@@ -60,7 +61,7 @@ class ActiveUser(models.Model):
 
 
 class PageDay(models.Model):
-    """How often a page was looked at on a day, also by people who were not signed in."""
+    """The number of views of a page on one day, including anonymous ones."""
 
     day = models.DateField()
     page = models.CharField(max_length=200)

@@ -1,4 +1,4 @@
-"""Days, weeks and months, in the time zone of the setting TIME_ZONE."""
+"""Date arithmetic for days, weeks and months, in the time zone of the setting TIME_ZONE."""
 
 import time
 from datetime import date, timedelta
@@ -9,19 +9,19 @@ from .models import Period
 
 
 def date_of(at: float) -> date:
-    """The day of a time in seconds since the epoch."""
+    """Returns the local date of a time in seconds since the epoch."""
     return local(at).date()
 
 
 def start_of(period: Period, day: date) -> date:
-    """The first day of the period in which this day is. Weeks begin on Monday."""
+    """Returns the first day of the period that contains ``day``. Weeks begin on Monday."""
     if period is Period.WEEK:
         return day - timedelta(days=day.weekday())
     return day.replace(day=1) if period is Period.MONTH else day
 
 
-def last_starts(period: Period, number: int) -> list[date]:
-    """The first days of the last periods, up to the current one."""
+def recent_starts(period: Period, number: int) -> list[date]:
+    """Returns the first day of each of the last ``number`` periods, ending with the current one."""
     start = start_of(period, date_of(time.time()))
     starts = [start]
     while len(starts) < number:

@@ -1,4 +1,4 @@
-"""What the middleware publishes."""
+"""The queue to which page views are published, and its payload."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from postroom import Queue
 
 @dataclass
 class Views:
-    """Views of one page by one user, within a minute."""
+    """The views of one page by one user with one type of client, within a minute."""
 
     user: str  # the user's id; empty if nobody was signed in
     page: str

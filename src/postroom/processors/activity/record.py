@@ -1,7 +1,7 @@
 """Counts page views in memory, and publishes the counts every few seconds.
 
-A view is one ``append`` to a list in memory, without a lock, so a request never waits. A thread does the rest. If the
-broker is away, the views wait here, up to a limit."""
+Recording a view is one ``append`` without a lock, so a request never waits. A background thread publishes. While the
+broker is unavailable, views are buffered up to a limit."""
 
 import time
 from collections import deque
@@ -12,24 +12,27 @@ from postroom.processors.users import id_of
 
 from .queues import Views, user_activity
 
-MOST_WAITING = 100_000
-"""Views. If more wait, because the broker is away, the oldest are dropped."""
-MOST_IN_EVENT = 100
+MAX_BUFFERED = 100_000
+"""The number of views that are buffered while the broker is unavailable. Beyond it, the oldest are dropped."""
+MAX_PER_EVENT = 100
 
 
 class _Recorder(BackgroundPublisher[list[Views]]):
+    """Buffers page views, and publishes them aggregated by minute, user, page and client."""
+
     what, period, queue = "page views", 5.0, user_activity
 
     def reset(self) -> None:
         super().reset()
-        self._waiting: deque[tuple[str, str, str, float]] = deque(maxlen=MOST_WAITING)
+        self._waiting: deque[tuple[str, str, str, float]] = deque(maxlen=MAX_BUFFERED)
 
     def add(self, page: str, user: Any = None, client: str = "") -> None:
-        """Counts a view. The middleware calls this for pages; call it yourself for what an app on a phone shows.
+        """Records a page view. The middleware calls this for HTML pages; call it yourself for other screens, such as
+        those of a mobile app.
 
-        ``page``: a name or a route, such as ``/orders/<id>/``, not an address: each different text is a row of the
-        report. ``user``: the user or the id; None or ``request.user`` if nobody is signed in. ``client``: such as
-        ``phone``."""
+        ``page`` is a name or a route such as ``/orders/<id>/``, not a URL, because each distinct text is a row of the
+        report. ``user`` is the user or the id; None and AnonymousUser mean that nobody is signed in. ``client`` is a
+        type of client, such as ``phone``."""
         name = "" if getattr(user, "pk", user) is None else id_of(user)  # Django's AnonymousUser has no id
         self._waiting.append((name[:64], page[:200], client[:50], time.time()))
         self.start()
@@ -42,7 +45,7 @@ class _Recorder(BackgroundPublisher[list[Views]]):
             same.count += 1
             same.last = max(same.last, at)
         views = list(counted.values())
-        return [views[at : at + MOST_IN_EVENT] for at in range(0, len(views), MOST_IN_EVENT)]
+        return [views[at : at + MAX_PER_EVENT] for at in range(0, len(views), MAX_PER_EVENT)]
 
 
 _recorder = _Recorder()

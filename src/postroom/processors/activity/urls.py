@@ -1,4 +1,4 @@
-"""``path("activity/", include("postroom.processors.activity.urls"))``"""
+"""The URLs of the activity report: ``path("activity/", include("postroom.processors.activity.urls"))``."""
 
 from django.urls import path
 

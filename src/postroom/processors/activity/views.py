@@ -1,4 +1,5 @@
-"""The report. Only staff may see it, unless the setting ACTIVITY_VISIBLE_TO names a function that decides."""
+"""The activity report. Only staff may see it, unless the setting ACTIVITY_VISIBLE_TO names a function that
+decides."""
 
 import csv
 import time
@@ -24,33 +25,35 @@ from postroom.processors.users import find_users
 
 from .chart import bar_chart, timeline
 from .models import ActiveUser, PageDay, Period, Person, UserActivity, UserActivityInterval
-from .periods import last_starts
+from .periods import recent_starts
 
-MOST_ROWS = 12
-SHOWN = {Period.DAY: (30, 7), Period.WEEK: (26, 5), Period.MONTH: (12, 3)}  # columns, and how many to a label
-DAYS_OF_PERSON = 14
-GONE_AFTER = 14 * 86400.0
-REGULAR = 3  # days
+MAX_ROWS = 12
+CHART_COLUMNS = {Period.DAY: (30, 7), Period.WEEK: (26, 5), Period.MONTH: (12, 3)}  # (columns, columns per label)
+TIMELINE_DAYS = 14
+LAPSED_AFTER = 14 * 86400.0
+REGULAR_MIN_DAYS = 3
 
 
 @require_safe
 @visible_to("ACTIVITY_VISIBLE_TO")
 def report(request: HttpRequest) -> HttpResponse:
+    """Shows active users by day, week or month, the busiest pages, and the users who were last seen or have
+    lapsed."""
     by = request.GET.get("by")
     period = Period(by) if by in Period.values else Period.DAY
-    number, every = SHOWN[period]
+    number, every = CHART_COLUMNS[period]
     active = active_users(period, number)
     columns = [(_label(period, start), count) for start, count in active]
     context = {
         "root": request.path,
         "period": period,
         "periods": Period.values,
-        "figures": [(name, before, *_last_two(each)) for each, name, before in FIGURES],
+        "figures": [(name, before, *_current_and_previous(each)) for each, name, before in FIGURES],
         "chart": bar_chart(columns, every),
         "table": columns[::-1],
-        "pages": _with_shares(busiest_pages(active[0][0], MOST_ROWS)),
-        "last_seen": list(seen(last_seen()[:MOST_ROWS])),
-        "gone": list(seen(stopped_coming()[:MOST_ROWS])),
+        "pages": _with_bar_widths(busiest_pages(active[0][0], MAX_ROWS)),
+        "last_seen": list(person_rows(last_seen()[:MAX_ROWS])),
+        "gone": list(person_rows(lapsed_users()[:MAX_ROWS])),
     }
     return render(request, "activity/report.html", context)
 
@@ -62,37 +65,41 @@ FIGURES = (
 )
 
 
-def _last_two(period: Period) -> tuple[int, int]:
+def _current_and_previous(period: Period) -> tuple[int, int]:
+    """Returns the number of active users in the current period and in the previous one."""
     (_, before), (_, now) = active_users(period, 2)
     return now, before
 
 
 def _label(period: Period, start: date) -> str:
+    """Returns the chart's label for the period that begins on ``start``."""
     return f"{start:%b %Y}" if period is Period.MONTH else f"{start.day} {start:%b}"
 
 
 @require_safe
 @visible_to("ACTIVITY_VISIBLE_TO")
 def person(request: HttpRequest, user: str) -> HttpResponse:
+    """Shows one user's activity: a timeline of the two weeks up to the last visit, and the most viewed pages."""
     row = last_seen().filter(user=user).first()
     if row is None:
         raise Http404("this user has not been seen")
     last = local(row.last_seen)
-    days = [last.date() - timedelta(days=number) for number in range(DAYS_OF_PERSON)]
+    days = [last.date() - timedelta(days=number) for number in range(TIMELINE_DAYS)]
     since = datetime.combine(days[-1], datetime.min.time(), last.tzinfo)
     spans = UserActivityInterval.objects.filter(user=user, end__gte=since.timestamp())
     pages = UserActivity.objects.filter(user=user).values_list("page").annotate(views=Sum("count"))
     context = {
-        "seen": next(seen([row])),
+        "seen": next(person_rows([row])),
         "chart": timeline([(local(each.start), local(each.end)) for each in spans], days, last.tzinfo),
-        "pages": _with_shares(pages.order_by("-views", "page")[:MOST_ROWS]),
+        "pages": _with_bar_widths(pages.order_by("-views", "page")[:MAX_ROWS]),
         "root": urljoin(request.path, "../" * (2 + user.count("/"))),
     }
     return render(request, "activity/person.html", context)
 
 
-def _with_shares(pages: Iterable[tuple[str, int]]) -> list[tuple[str, int, float]]:
-    """With the length of each page's bar, in percent of the longest."""
+def _with_bar_widths(pages: Iterable[tuple[str, int]]) -> list[tuple[str, int, float]]:
+    """Returns the (page, views) rows with the width of each page's bar, in percent of the first row's. The rows must
+    be sorted with the most views first."""
     rows = list(pages)
     return [(page, views, round(100 * views / rows[0][1], 1)) for page, views in rows]
 
@@ -100,45 +107,52 @@ def _with_shares(pages: Iterable[tuple[str, int]]) -> list[tuple[str, int, float
 @require_safe
 @visible_to("ACTIVITY_VISIBLE_TO")
 def export(request: HttpRequest, table: str) -> HttpResponseBase:
+    """Streams one of the tables in ``EXPORTS`` as a CSV file."""
     if table not in EXPORTS:
         raise Http404(f"there are {', '.join(EXPORTS)}")
     writer = csv.writer(SimpleNamespace(write=str))  # returns each line, so that it can be sent at once
-    lines = (writer.writerow([_harmless(value) for value in row]) for row in EXPORTS[table]())
+    lines = (writer.writerow([_escape_formula(value) for value in row]) for row in EXPORTS[table]())
     headers = {"Content-Disposition": f'attachment; filename="{table}.csv"'}
     return StreamingHttpResponse(lines, content_type="text/csv; charset=utf-8", headers=headers)
 
 
 def _active_rows() -> Iterator[tuple[Any, ...]]:
+    """Yields the CSV header, then the number of active users in each day, week and month that the charts show."""
     yield "period", "start", "active users"
-    for period, (number, _) in SHOWN.items():
+    for period, (number, _) in CHART_COLUMNS.items():
         yield from ((period.value, start, count) for start, count in active_users(period, number))
 
 
 def _page_rows() -> Iterator[tuple[Any, ...]]:
-    start = last_starts(Period.DAY, SHOWN[Period.DAY][0])[0]
+    """Yields the CSV header, then each page with its views in the days that the daily chart shows."""
+    start = recent_starts(Period.DAY, CHART_COLUMNS[Period.DAY][0])[0]
     yield "page", f"views since {start}"
     yield from busiest_pages(start)
 
 
 def _people_rows() -> Iterator[tuple[Any, ...]]:
+    """Yields the CSV header, then a row for each user, most recently seen first."""
     yield "user", "name", "last seen", "active days"
-    people = last_seen().iterator(chunk_size=CHUNK)
-    while chunk := list(islice(people, CHUNK)):
-        yield from ((each.user, each.name, each.last.isoformat(" ", "seconds"), each.days) for each in seen(chunk))
+    people = last_seen().iterator(chunk_size=CHUNK_SIZE)
+    while chunk := list(islice(people, CHUNK_SIZE)):
+        yield from (
+            (each.user, each.name, each.last.isoformat(" ", "seconds"), each.days) for each in person_rows(chunk)
+        )
 
 
 EXPORTS = {"active-users": _active_rows, "pages": _page_rows, "people": _people_rows}
-CHUNK = 1000
+CHUNK_SIZE = 1000
 
 
-def _harmless(value: Any) -> Any:
-    """Spreadsheets run text that begins like a formula, and people choose their names."""
+def _escape_formula(value: Any) -> Any:
+    """Prefixes a CSV cell with ``'`` if a spreadsheet would evaluate it as a formula. Cells contain names that users
+    have chosen."""
     return f"'{value}" if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")) else value
 
 
 @dataclass(frozen=True)
-class Seen:
-    """``days``: on how many days the user was active."""
+class PersonRow:
+    """A user as the report shows them. ``days`` is the number of days on which the user was active."""
 
     user: str
     name: str
@@ -147,41 +161,43 @@ class Seen:
 
     @property
     def ago(self) -> str:
+        """The time since the last visit, as English text such as "3 days ago"."""
         seconds = time.time() - self.last.timestamp()
-        with translation.override("en"):  # as the rest of the page
+        with translation.override("en"):  # the rest of the page is not translated either
             return "just now" if seconds < 60 else f"{timesince(self.last, depth=1)} ago"
 
 
 def active_users(period: Period, number: int) -> list[tuple[date, int]]:
-    """How many users were active in each of the last periods, with the date on which it starts."""
-    starts = last_starts(period, number)
+    """Returns the start date and the number of active users for each of the last ``number`` periods, oldest first."""
+    starts = recent_starts(period, number)
     counts = ActiveUser.objects.filter(period=period, start__gte=starts[0]).values_list("start")
     numbers = dict(counts.annotate(number=Count("pk")))
     return [(start, numbers.get(start, 0)) for start in starts]
 
 
-def busiest_pages(since: date, most: int | None = None) -> list[tuple[str, int]]:
-    """Pages and their views since this day, the busiest first."""
+def busiest_pages(since: date, limit: int | None = None) -> list[tuple[str, int]]:
+    """Returns up to ``limit`` pages with their numbers of views since a day, busiest first."""
     pages = PageDay.objects.filter(day__gte=since).values_list("page").annotate(number=Sum("views"))
-    return list(pages.order_by("-number", "page")[:most])
+    return list(pages.order_by("-number", "page")[:limit])
 
 
 def last_seen() -> QuerySet[Person]:
-    """Everybody, the last seen first. ``seen`` makes the rows readable."""
+    """Returns all users who have been seen, most recent first, annotated with their number of active ``days``."""
     active = ActiveUser.objects.filter(period=Period.DAY, user=OuterRef("user")).order_by().values("user")
     days = Coalesce(Subquery(active.annotate(number=Count("pk")).values("number")), 0)
     return Person.objects.filter(last_seen__gt=0).annotate(days=days).order_by(F("last_seen").desc(), "user")
 
 
-def stopped_coming() -> QuerySet[Person]:
-    """Those who came on at least three days, and not in the last two weeks."""
-    return last_seen().filter(last_seen__lt=time.time() - GONE_AFTER, days__gte=REGULAR)
+def lapsed_users() -> QuerySet[Person]:
+    """Returns the users who were active on at least three days, but not in the last two weeks."""
+    return last_seen().filter(last_seen__lt=time.time() - LAPSED_AFTER, days__gte=REGULAR_MIN_DAYS)
 
 
-def seen(people: Iterable[Any]) -> Iterator[Seen]:
-    """With their names, as the user model writes them."""
+def person_rows(people: Iterable[Any]) -> Iterator[PersonRow]:
+    """Yields a ``PersonRow`` for each result of ``last_seen``. Its name is ``str(user)``, or "user <id>" if the user
+    does not exist."""
     people = list(people)
     users = find_users([each.user for each in people])
     for each in people:
         name = str(users.get(each.user, f"user {each.user}"))
-        yield Seen(each.user, name, local(each.last_seen), each.days)
+        yield PersonRow(each.user, name, local(each.last_seen), each.days)

@@ -1,4 +1,4 @@
-"""Keeps the tables. With the same events they are always the same, in whatever order the events arrive."""
+"""The worker that stores page views. The tables do not depend on the order in which events arrive."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable
@@ -10,39 +10,42 @@ from postroom import BatchWorker, assign_queue
 from postroom.processors.hourly import hourly
 from postroom.processors.rows import lock
 
-from .keep import delete_old, oldest_kept
+from .keep import delete_old, retention_cutoff
 from .models import ActiveUser, PageDay, Period, Person, UserActivity, UserActivityInterval
 from .periods import date_of, start_of
 from .queues import Views, user_activity
 
-PAUSE = 15 * 60.0
-"""Seconds. A longer pause ends a span."""
+MAX_IDLE = 15 * 60.0
+"""The longest pause within one interval of activity, in seconds."""
 
 Span = tuple[float, float]
 
 
 @assign_queue(user_activity, batch_size=100, batch_seconds=1, once=True, timeout=60)
 class ActivityWorker(BatchWorker[list[Views]]):
-    """once=True counts an event once that arrives twice, and makes each batch a transaction."""
+    """Stores page views. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
+    counted once."""
 
     def start(self) -> None:
         self._delete_old = hourly(delete_old)
 
     def consume_batch(self, events: list[list[Views]]) -> None:
         self._delete_old()
-        oldest = oldest_kept()
+        oldest = retention_cutoff()
         views = [each for views in events for each in views if each.last >= oldest]
-        _add_users([each for each in views if each.user])
-        _add_pages(views)
+        _record_users([each for each in views if each.user])
+        _update_page_counts(views)
 
 
-def _add_users(views: list[Views]) -> None:
-    # What belongs to a user changes only while the worker has this row.
+def _record_users(views: list[Views]) -> None:
+    """Updates all per-user tables from the views of signed-in users. Views from before a user was forgotten are
+    ignored."""
+    # The lock on a Person row guards all other rows of that user.
     locked = lock(Person, [Person(user=user, last_seen=0) for user in {each.user for each in views}])
     people = {person.user: person for person in locked}
     views = [each for each in views if each.last > people[each.user].forgotten]
-    _add_counts(views)
-    _add_spans(views)
+    _update_user_counts(views)
+    _update_intervals(views)
     days = {(date_of(each.last), each.user) for each in views}
     active = {(period, start_of(period, day), user) for day, user in days for period in Period}
     ActiveUser.objects.bulk_create(
@@ -55,7 +58,8 @@ def _add_users(views: list[Views]) -> None:
     _upsert(Person, people.values(), ["user"], ["last_seen"])
 
 
-def _add_counts(views: list[Views]) -> None:
+def _update_user_counts(views: list[Views]) -> None:
+    """Adds the views to the UserActivity row of each user, page and client."""
     known = UserActivity.objects.filter(
         user__in={each.user for each in views}, page__in={each.page for each in views}
     )
@@ -75,7 +79,8 @@ def _add_counts(views: list[Views]) -> None:
     _upsert(UserActivity, rows, ["user", "page", "client"], ["count", "last_visit"])
 
 
-def _add_spans(views: list[Views]) -> None:
+def _update_intervals(views: list[Views]) -> None:
+    """Merges the times of the views into each user's stored intervals of activity."""
     if not views:
         return
     seen: defaultdict[str, set[Span]] = defaultdict(set)
@@ -83,32 +88,33 @@ def _add_spans(views: list[Views]) -> None:
         seen[each.user].add((each.last, each.last))
     times = [each.last for each in views]
     near = UserActivityInterval.objects.filter(
-        user__in=seen, end__gte=min(times) - PAUSE, start__lte=max(times) + PAUSE
+        user__in=seen, end__gte=min(times) - MAX_IDLE, start__lte=max(times) + MAX_IDLE
     )
     known: defaultdict[str, dict[Span, int]] = defaultdict(dict)
     for pk, user, start, end in near.values_list("pk", "user", "start", "end"):
         known[user][start, end] = pk
-    gone, new = [], []
+    obsolete, new = [], []
     for user, spans in seen.items():
         merged = set(_merged(spans | known[user].keys()))
-        gone += [pk for span, pk in known[user].items() if span not in merged]
+        obsolete += [pk for span, pk in known[user].items() if span not in merged]
         new += [UserActivityInterval(user=user, start=start, end=end) for start, end in merged - known[user].keys()]
-    UserActivityInterval.objects.filter(pk__in=gone).delete()
+    UserActivityInterval.objects.filter(pk__in=obsolete).delete()
     UserActivityInterval.objects.bulk_create(new)
 
 
 def _merged(spans: Iterable[Span]) -> list[Span]:
-    """Spans with no more than PAUSE between them become one."""
+    """Returns the spans in order, with those merged that are at most ``MAX_IDLE`` seconds apart."""
     merged: list[Span] = []
     for start, end in sorted(spans):
-        if merged and start - merged[-1][1] <= PAUSE:
+        if merged and start - merged[-1][1] <= MAX_IDLE:
             merged[-1] = (merged[-1][0], max(merged[-1][1], end))
         else:
             merged.append((start, end))
     return merged
 
 
-def _add_pages(views: list[Views]) -> None:
+def _update_page_counts(views: list[Views]) -> None:
+    """Adds the views to each page's daily total."""
     counts: Counter[tuple[Any, str]] = Counter()
     for each in views:
         counts[date_of(each.last), each.page] += each.count
@@ -123,6 +129,7 @@ def _add_pages(views: list[Views]) -> None:
 
 
 def _upsert(model: type[models.Model], rows: Iterable[Any], unique: list[str], changed: list[str]) -> None:
+    """Inserts the rows. Where one with the same ``unique`` fields exists, updates its ``changed`` fields instead."""
     database = connections[router.db_for_write(model)]
     target = unique if database.features.supports_update_conflicts_with_target else None  # not on MariaDB
     model._default_manager.bulk_create(rows, update_conflicts=True, unique_fields=target, update_fields=changed)

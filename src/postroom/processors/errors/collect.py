@@ -1,9 +1,9 @@
 """Counts errors by kind in memory, and publishes them every second.
 
-Of each kind, only the first error of a second becomes a report; the others are counted. So ten thousand errors in a
-second take little time and memory, and the program that has them never waits for the broker.
+Only the first error of each kind in a second becomes a report; the others are counted. So ten thousand errors in a
+second take little time and memory, and the failing program never waits for the broker.
 
-What came with the public key has its own places, so a stranger's inventions cannot take those of this program."""
+Errors sent with the public key have a separate collector, so forged ones cannot crowd out the site's own."""
 
 import threading
 import time
@@ -14,22 +14,24 @@ from postroom import Queue
 from postroom.processors.publisher import BackgroundPublisher
 
 from .kinds import kind_of
-from .legacy_kinds import released_kind_of
+from .legacy_kinds import legacy_kind_of
 from .queues import Occurred, Report, browser_errors, errors
-from .report import MOST_PUBLIC_CHARACTERS, report_of
+from .report import MAX_PUBLIC_CHARACTERS, report_of
 from .sentry_event import tags_of
 
-MOST_KINDS = 100
-"""If a process has errors of more kinds before it can publish them, the further ones are only counted."""
+MAX_KINDS = 100
+"""The number of kinds that a collector holds between two publishes. Errors of further kinds are counted as lost."""
 
 
 def publish_errors() -> None:
-    """Publishes now what has been collected, for tests: see ``BackgroundPublisher.publish``."""
+    """Publishes the collected errors immediately. It is meant for tests: see ``BackgroundPublisher.publish``."""
     _site.publish()
     _public.publish()
 
 
 class _Collector(BackgroundPublisher[Occurred]):
+    """Counts errors by kind and release, and publishes the counts to one queue every second."""
+
     what, period = "errors", 1.0
 
     def __init__(self, queue: Queue[Occurred]) -> None:
@@ -40,33 +42,35 @@ class _Collector(BackgroundPublisher[Occurred]):
     def reset(self) -> None:
         super().reset()
         self._kinds: dict[tuple[str, str], Occurred] = {}
-        self._changing = threading.RLock()  # a signal handler may report an error while its thread has the lock
+        self._lock = threading.RLock()  # a signal handler may report an error while its thread has the lock
 
     def add(self, event: dict[str, Any]) -> bool:
-        """Adds an event of a Sentry library. Returns False if there is no room for it; then it is counted."""
+        """Counts an event from a Sentry SDK. Returns False if there are too many kinds already; the event is then
+        counted as lost."""
         if tags_of(event).get("queue") in (errors.name, browser_errors.name):
-            return True  # a worker that stores errors has failed. Reporting this would fail again, and so on for ever
+            return True  # reporting a failure of the error workers themselves would loop forever
         kind = kind_of(event)
         key = kind, str(event.get("release"))[:100]
         if not self._count(key, 1):
-            if len(self._kinds) >= MOST_KINDS:
+            if len(self._kinds) >= MAX_KINDS:
                 self.add_lost(1, "too many different errors at the same time")
                 return False
-            report = report_of(event, MOST_PUBLIC_CHARACTERS) if self._public else report_of(event)
+            report = report_of(event, MAX_PUBLIC_CHARACTERS) if self._public else report_of(event)
             same = kind_of(event, mask=False)
-            self._count(key, 1, Occurred(released_kind_of(event), report, 0, 0, self._public, same, kind))
+            self._count(key, 1, Occurred(legacy_kind_of(event), report, 0, 0, self._public, same, kind))
         return True
 
     def add_lost(self, number: int, reason: str) -> None:
-        """Adds errors of which only their number is known."""
+        """Counts ``number`` dropped errors as occurrences of a placeholder error whose message gives the reason."""
         message = f"Errors were not reported: {reason}"
         event = {"message": message}
         kind, report = kind_of(event), Report(uuid4().hex, time.time(), "", message, [])
-        self._count((kind, ""), number, Occurred(released_kind_of(event), report, 0, 0, self._public, kind))
+        self._count((kind, ""), number, Occurred(legacy_kind_of(event), report, 0, 0, self._public, kind))
 
     def _count(self, key: tuple[str, str], number: int, new: Occurred | None = None) -> bool:
-        """Whether the kind is known, or now is."""
-        with self._changing:
+        """Adds ``number`` to the count of a kind and release. Returns False if the key is unknown and ``new``, its
+        initial entry, is not given."""
+        with self._lock:
             counted = self._kinds.setdefault(key, new) if new else self._kinds.get(key)
             if counted is None:
                 return False
@@ -76,11 +80,11 @@ class _Collector(BackgroundPublisher[Occurred]):
         return True
 
     def take(self) -> list[Occurred]:
-        with self._changing:
+        with self._lock:
             kinds, self._kinds = self._kinds, {}
         return list(kinds.values())
 
 
 _site, _public = _Collector(errors), _Collector(browser_errors)
 collect = _site.add
-collect_public, collect_lost = _public.add, _public.add_lost  # for what came with the public key
+collect_public, collect_lost = _public.add, _public.add_lost  # for errors sent with the public key

@@ -1,4 +1,4 @@
-"""Where Sentry's libraries send errors: the pages ``api/<project>/envelope/`` and ``api/<project>/store/``."""
+"""The views to which Sentry's SDKs send errors: ``api/<project>/envelope/`` and ``api/<project>/store/``."""
 
 import logging
 import re
@@ -13,24 +13,24 @@ from django.utils.crypto import constant_time_compare
 from django.views.decorators.csrf import csrf_exempt
 
 from .collect import collect_lost, collect_public
-from .envelope import Envelope, Item, Refused, key_of, lost_of, read_event, unpacked
-from .rate_limit import MOST_A_MINUTE, may_send
+from .envelope import Envelope, Item, Refused, decompressed, discarded_errors, dsn_key, read_event
+from .rate_limit import MAX_PER_MINUTE, may_send
 
 log = logging.getLogger("postroom")
 
-PAUSE = 30
-"""Seconds. If there is no room for more errors, we ask libraries to send none for so long."""
+RETRY_AFTER = 30
+"""The seconds for which a rate-limited SDK is asked to stop sending errors."""
 
 
-Read = Callable[[BufferedReader, str], tuple[Any, list[Item]]]
-"""Takes the body and the key of the request, and returns the event's id and the items. Raises ValueError."""
+Parser = Callable[[BufferedReader, str], tuple[Any, list[Item]]]
+"""A function that takes a request's body and key, and returns the event's id and the items. It raises ValueError."""
 
 
 @csrf_exempt
 @login_not_required
-def collect(request: HttpRequest, project: int, read: Read) -> HttpResponse:
-    """Collects the errors in the request. Never raises, because a Sentry library in this process would report that to
-    this page."""
+def collect(request: HttpRequest, project: int, read: Parser) -> HttpResponse:
+    """Collects the errors in a POST request, and answers CORS preflight requests. Never raises, because a Sentry SDK
+    in this process would report the exception to this same view."""
     if request.method == "OPTIONS":
         response = HttpResponse()
         response["Access-Control-Allow-Methods"] = "POST"
@@ -39,64 +39,71 @@ def collect(request: HttpRequest, project: int, read: Read) -> HttpResponse:
         )
         response["Access-Control-Max-Age"] = "86400"
     elif request.method != "POST":
-        response = _refused(405, "send errors with POST")
+        response = _error_response(405, "send errors with POST")
     else:
         try:
             response = _receive(request, read)
         except Exception:
             log.warning("what a library sent could not be read", exc_info=True)
-            response = _refused(500, "the server's log says why")
-    response["Access-Control-Allow-Origin"] = "*"  # the key decides, and a response contains nothing
+            response = _error_response(500, "the server's log says why")
+    response["Access-Control-Allow-Origin"] = "*"  # the key controls access, and responses hold no private data
     response["Access-Control-Expose-Headers"] = "X-Sentry-Error, X-Sentry-Rate-Limits, Retry-After"
     return response
 
 
-def _receive(request: HttpRequest, read: Read) -> HttpResponse:
+def _receive(request: HttpRequest, read: Parser) -> HttpResponse:
+    """Checks the request's key, parses its body with ``read``, and collects its errors. Returns the response, which
+    has status 429 if a limit is reached."""
     if not getattr(settings, "ERRORS_KEY", ""):
-        return _refused(403, "set ERRORS_KEY in the server's settings")
+        return _error_response(403, "set ERRORS_KEY in the server's settings")
     try:
-        key = _key(request)
+        key = _request_key(request)
         if key:
-            _check(key)
-        event_id, items = read(unpacked(_body(request), request.headers.get("Content-Encoding", "").lower()), key)
+            _check_key(key)
+        event_id, items = read(
+            decompressed(_body_reader(request), request.headers.get("Content-Encoding", "").lower()), key
+        )
     except ValueError as error:
-        return _refused(error.status if isinstance(error, Refused) else 400, str(error))
+        return _error_response(error.status if isinstance(error, Refused) else 400, str(error))
     except UnreadablePostError:
-        return _refused(400, "the connection was closed too early")
+        return _error_response(400, "the connection was closed too early")
     refused = None
     for kind, item in items:
         if kind != "event":
-            for number, reason in lost_of(item):
+            for number, reason in discarded_errors(item):
                 collect_lost(number, reason)
         elif not may_send(request):
             collect_lost(1, "one address has sent too many")
-            refused = _refused(429, f"an address may send {MOST_A_MINUTE} errors a minute")
+            refused = _error_response(429, f"an address may send {MAX_PER_MINUTE} errors a minute")
         elif not collect_public(item):
-            refused = _refused(429, "there are too many different errors")
+            refused = _error_response(429, "there are too many different errors")
     if refused is None:
         return JsonResponse({"id": event_id})
-    refused["Retry-After"] = str(PAUSE)
-    refused["X-Sentry-Rate-Limits"] = f"{PAUSE}:error:organization"
+    refused["Retry-After"] = str(RETRY_AFTER)
+    refused["X-Sentry-Rate-Limits"] = f"{RETRY_AFTER}:error:organization"
     return refused
 
 
 def read_envelope(data: BufferedReader, key: str) -> tuple[Any, list[Item]]:
-    """What Sentry's libraries send."""
+    """Parses a request to Sentry's envelope endpoint, and returns the event's id and the items. If the request has no
+    key, checks the one in the envelope's DSN."""
     envelope = Envelope(data)
     if not key:
-        _check(key_of(envelope.header.get("dsn")))
+        _check_key(dsn_key(envelope.header.get("dsn")))
     return envelope.header.get("event_id"), envelope.items()
 
 
 def read_store(data: BufferedReader, key: str) -> tuple[Any, list[Item]]:
-    """What those send that are too old for envelopes."""
-    _check(key)
+    """Parses a request to Sentry's legacy store endpoint, and returns the event's id and the event as the only
+    item."""
+    _check_key(key)
     event = read_event(data)
     return event.get("event_id"), [("event", event)]
 
 
-def _body(request: HttpRequest) -> Callable[[int], bytes]:
-    """The request itself is empty if it is sent in chunks, as Node does."""
+def _body_reader(request: HttpRequest) -> Callable[[int], bytes]:
+    """Returns a function that reads the request's body. A chunked body, which Node sends, is read from the WSGI
+    input, because Django treats it as empty."""
     environ: dict[str, Any] = getattr(request, "environ", {})
     if "chunked" in environ.get("HTTP_TRANSFER_ENCODING", "").lower():
         read: Callable[[int], bytes] = environ["wsgi.input"].read
@@ -104,18 +111,20 @@ def _body(request: HttpRequest) -> Callable[[int], bytes]:
     return request.read
 
 
-def _key(request: HttpRequest) -> str:
-    """From a header or the address. Empty if it can only be in the envelope."""
+def _request_key(request: HttpRequest) -> str:
+    """Returns the Sentry key from an authentication header or the query string, or "" if neither has one."""
     for header in ("X-Sentry-Auth", "Authorization"):
         if match := re.search(r"sentry_key=([^,\s]+)", request.headers.get(header, "")):
             return match[1]
     return request.GET.get("sentry_key", "")
 
 
-def _check(key: str) -> None:
+def _check_key(key: str) -> None:
+    """Raises Refused with status 403 unless the key equals the setting ERRORS_KEY."""
     if not constant_time_compare(key.encode("utf-8", "replace"), settings.ERRORS_KEY):
         raise Refused(403, "the key in the DSN is not ERRORS_KEY")
 
 
-def _refused(status: int, reason: str) -> HttpResponse:
+def _error_response(status: int, reason: str) -> HttpResponse:
+    """Returns an error response with the reason in its JSON body and in the header X-Sentry-Error."""
     return JsonResponse({"detail": reason}, status=status, headers={"X-Sentry-Error": reason})

@@ -1,4 +1,4 @@
-"""Reads what Sentry's libraries send: an envelope, which has a line of JSON, and items with a line of JSON each.
+"""Parses the envelopes that Sentry's SDKs send: a JSON header line, then items with a JSON header line each.
 
 https://develop.sentry.dev/sdk/foundations/transport/envelopes/"""
 
@@ -10,36 +10,40 @@ from io import BufferedReader, RawIOBase
 from typing import Any
 from urllib.parse import urlsplit
 
-LARGEST = 1 << 20
-"""Bytes of an envelope that we read, unpacked. Screenshots and other items that we skip do not count."""
-LARGEST_SKIPPED = 100 << 20
-"""Bytes of these. Sentry accepts as many."""
-MOST_ITEMS = 100
-_CHUNK = 1 << 16
+MAX_BYTES = 1 << 20
+"""The maximum size of an envelope after decompression. Skipped items, such as screenshots, do not count."""
+MAX_SKIPPED_BYTES = 100 << 20
+"""The maximum total size of an envelope's skipped items. Sentry has the same limit."""
+MAX_ITEMS = 100
+_CHUNK_SIZE = 1 << 16
 
 
 class Refused(ValueError):
-    """We do not accept what was sent. ``status``: of the response, such as 413 if it exceeds one of the limits."""
+    """A request is rejected. ``status`` is the HTTP status of the response, such as 413 if a limit is exceeded."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
         self.status = status
 
 
-def unpacked(read: Callable[[int], bytes], encoding: str) -> BufferedReader:
-    """Unpacks what ``read`` returns while it is read, so that it never needs much memory. ``encoding``: the request's
-    Content-Encoding. Raises Refused if it is unknown, and ValueError while reading if the data are damaged."""
-    chunks: Iterator[bytes] = iter(lambda: read(_CHUNK), b"")
+def decompressed(read: Callable[[int], bytes], encoding: str) -> BufferedReader:
+    """Returns a stream that decompresses the output of ``read`` incrementally, so that it needs little memory.
+
+    ``encoding`` is the request's Content-Encoding. Raises Refused if it is unknown. Reading raises ValueError if the
+    data are corrupt."""
+    chunks: Iterator[bytes] = iter(lambda: read(_CHUNK_SIZE), b"")
     if encoding in ("gzip", "x-gzip", "deflate"):
-        chunks = _inflated(chunks, encoding)
+        chunks = _decompress_zlib(chunks, encoding)
     elif encoding == "br":
-        chunks = _without_brotli(chunks)
+        chunks = _decompress_brotli(chunks)
     elif encoding not in ("", "identity"):
         raise Refused(415, f"Content-Encoding {encoding!r} is unknown: use gzip")
-    return BufferedReader(_Chunks(chunks), _CHUNK)
+    return BufferedReader(_ChunkStream(chunks), _CHUNK_SIZE)
 
 
-class _Chunks(RawIOBase):
+class _ChunkStream(RawIOBase):
+    """A readable raw stream over an iterator of byte strings."""
+
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
         self._chunk = memoryview(b"")
@@ -59,68 +63,73 @@ class _Chunks(RawIOBase):
         return size
 
 
-def _inflated(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
-    unpacking = zlib.decompressobj(wbits=47)  # gzip or zlib, as its header says
+def _decompress_zlib(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    """Yields the decompressed pieces of gzip or zlib data. Raises ValueError if the data are corrupt."""
+    decompressor = zlib.decompressobj(wbits=47)  # gzip or zlib, as its header says
     try:
         for chunk in chunks:
             while chunk:
-                yield unpacking.decompress(chunk, _CHUNK)
-                chunk = unpacking.unconsumed_tail
-        yield unpacking.flush()
+                yield decompressor.decompress(chunk, _CHUNK_SIZE)
+                chunk = decompressor.unconsumed_tail
+        yield decompressor.flush()
     except zlib.error as error:
         raise ValueError(f"the {encoding} data are damaged: {error}") from None
 
 
-def _without_brotli(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _decompress_brotli(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yields the decompressed pieces of Brotli data. Raises ValueError if the data are corrupt, and Refused if the
+    package ``brotli`` is not installed."""
     try:
-        import brotli  # only needed if a library sends it
+        import brotli  # optional: only some SDKs use it
     except ModuleNotFoundError:
         raise Refused(415, "to accept brotli, install it on the server: pip install 'postroom[errors]'") from None
-    unpacking = brotli.Decompressor()
+    decompressor = brotli.Decompressor()
     try:
         for chunk in chunks:
-            part = unpacking.process(chunk, output_buffer_limit=_CHUNK)
-            while part or not unpacking.can_accept_more_data():
+            part = decompressor.process(chunk, output_buffer_limit=_CHUNK_SIZE)
+            while part or not decompressor.can_accept_more_data():
                 yield part
-                part = unpacking.process(b"", output_buffer_limit=_CHUNK)
+                part = decompressor.process(b"", output_buffer_limit=_CHUNK_SIZE)
     except brotli.error as error:
         raise ValueError(f"the brotli data are damaged: {error}") from None
 
 
 Item = tuple[str, dict[str, Any]]
-"""An error (``event``), or a list of errors that were not sent (``client_report``)."""
+"""An item's type and payload: an error (``event``), or counts of errors that the SDK dropped (``client_report``)."""
 
 
 class Envelope:
-    """Reads the header at once, and the items later. Both raise ValueError."""
+    """A parser for one envelope. The constructor reads the header, and ``items`` reads the rest. Both raise
+    ValueError for invalid input."""
 
     def __init__(self, data: BufferedReader) -> None:
         self._data = data
-        self._left, self._left_to_skip = LARGEST, LARGEST_SKIPPED
-        self.header = _object(self._read(data.readline))
+        self._left, self._left_to_skip = MAX_BYTES, MAX_SKIPPED_BYTES
+        self.header = _parse_object(self._read(data.readline))
 
     def items(self) -> list[Item]:
-        """The items that we want. All others are skipped, such as screenshots. If there are too many of them, what
-        comes after an event is left out."""
+        """Reads and returns the events and client reports, and skips all other items, such as screenshots.
+
+        If a limit is exceeded, it raises Refused, unless an event has already been read; then it ignores the rest."""
         items: list[Item] = []
         try:
-            for _ in range(MOST_ITEMS):
+            for _ in range(MAX_ITEMS):
                 while (line := self._read(self._data.readline)) in (b"\n", b"\r\n"):
                     pass
                 if not line:
                     break
-                about = _object(line)
-                length = about.get("length")
+                item_header = _parse_object(line)
+                length = item_header.get("length")
                 length = length if type(length) is int and length >= 0 else None
-                if about.get("type") not in ("event", "client_report"):
+                if item_header.get("type") not in ("event", "client_report"):
                     self._skip(length)
                 elif length is None:
-                    items.append((about["type"], _object(self._read(self._data.readline))))
+                    items.append((item_header["type"], _parse_object(self._read(self._data.readline))))
                 else:
-                    items.append((about["type"], _object(self._read(self._data.read, length))))
+                    items.append((item_header["type"], _parse_object(self._read(self._data.read, length))))
             else:
                 if self._data.peek(1):
-                    raise Refused(413, f"an envelope may have {MOST_ITEMS} items")
+                    raise Refused(413, f"an envelope may have {MAX_ITEMS} items")
         except Refused:
             if "event" not in dict(items):
                 raise
@@ -128,39 +137,42 @@ class Envelope:
             raise ValueError("an envelope may have one event")
         return items
 
-    def _read(self, read: Callable[[int], bytes], length: int = LARGEST) -> bytes:
+    def _read(self, read: Callable[[int], bytes], length: int = MAX_BYTES) -> bytes:
+        """Reads up to ``length`` bytes with ``read``. Raises Refused if the envelope exceeds ``MAX_BYTES``."""
         data = read(min(length, self._left + 1))
         self._left -= len(data)
         if self._left < 0:
-            raise Refused(413, f"an envelope may have {LARGEST} bytes, without its attachments")
+            raise Refused(413, f"an envelope may have {MAX_BYTES} bytes, without its attachments")
         return data
 
     def _skip(self, length: int | None) -> None:
-        """Up to the end of the line if there is no length."""
+        """Discards ``length`` bytes, or the rest of the line if it is None. Raises Refused if more than
+        ``MAX_SKIPPED_BYTES`` have been skipped in all."""
         while length != 0:
-            part = self._data.readline(_CHUNK) if length is None else self._data.read(min(length, _CHUNK))
+            part = self._data.readline(_CHUNK_SIZE) if length is None else self._data.read(min(length, _CHUNK_SIZE))
             self._left_to_skip -= len(part)
             if self._left_to_skip < 0:
-                raise Refused(413, f"attachments may have {LARGEST_SKIPPED} bytes")
+                raise Refused(413, f"attachments may have {MAX_SKIPPED_BYTES} bytes")
             if not part or (length is None and part.endswith(b"\n")):
                 return
             length = None if length is None else length - len(part)
 
 
 def read_event(data: BufferedReader) -> dict[str, Any]:
-    """What old libraries send: an event alone, perhaps packed once more. Raises ValueError."""
-    content = data.read(LARGEST + 1)
-    if len(content) <= LARGEST and not content.lstrip().startswith(b"{"):
+    """Parses the body of a request to the legacy store endpoint: one event as JSON, possibly compressed with zlib and
+    encoded as base64. Raises ValueError if it is invalid or too large."""
+    content = data.read(MAX_BYTES + 1)
+    if len(content) <= MAX_BYTES and not content.lstrip().startswith(b"{"):
         try:
-            content = zlib.decompressobj().decompress(b64decode(content), LARGEST + 1)
+            content = zlib.decompressobj().decompress(b64decode(content), MAX_BYTES + 1)
         except (ValueError, zlib.error):
             raise ValueError("an event is a JSON object") from None
-    if len(content) > LARGEST:
-        raise Refused(413, f"an event may have {LARGEST} bytes")
-    return {_OLD_NAMES.get(name, name): value for name, value in _object(content).items()}
+    if len(content) > MAX_BYTES:
+        raise Refused(413, f"an event may have {MAX_BYTES} bytes")
+    return {_LEGACY_KEYS.get(name, name): value for name, value in _parse_object(content).items()}
 
 
-_OLD_NAMES = {
+_LEGACY_KEYS = {
     "sentry.interfaces.Exception": "exception",
     "sentry.interfaces.Message": "logentry",
     "sentry.interfaces.Http": "request",
@@ -169,7 +181,8 @@ _OLD_NAMES = {
 }
 
 
-def _object(data: bytes) -> dict[str, Any]:
+def _parse_object(data: bytes) -> dict[str, Any]:
+    """Parses JSON that must be an object. Raises ValueError otherwise."""
     try:
         content = json.loads(data)
     except RecursionError:
@@ -179,20 +192,22 @@ def _object(data: bytes) -> dict[str, Any]:
     return content
 
 
-def key_of(dsn: Any) -> str:
-    """The key in a DSN, ``https://KEY@example.com/1``. Browsers that report through a tunnel send only this."""
+def dsn_key(dsn: Any) -> str:
+    """Returns the key in a DSN such as ``https://KEY@example.com/1``, or "" if it has none. Browsers that report
+    through a tunnel send the key only in the DSN."""
     try:
-        return urlsplit(str(dsn)[:500]).username or ""  # it remembers what it gets, and is slow for some long texts
+        return urlsplit(str(dsn)[:500]).username or ""  # urlsplit caches its input, and can be slow on long text
     except ValueError:
         return ""
 
 
-def lost_of(report: dict[str, Any]) -> list[tuple[int, str]]:
-    """How many errors a library has not sent, and why. What the application has left out on purpose is not lost."""
+def discarded_errors(report: dict[str, Any]) -> list[tuple[int, str]]:
+    """Returns a (count, reason) pair for each entry of a client report about errors that the SDK dropped. Errors that
+    the application filtered out on purpose are left out."""
     discarded = report.get("discarded_events")
     return [
         (min(each["quantity"], 1_000_000), _REASONS.get(str(each.get("reason")), "the library has dropped them"))
-        for each in (discarded[:MOST_ITEMS] if isinstance(discarded, list) else [])
+        for each in (discarded[:MAX_ITEMS] if isinstance(discarded, list) else [])
         if isinstance(each, dict)
         and each.get("category") == "error"
         and isinstance(each.get("quantity"), int)
@@ -208,4 +223,5 @@ _REASONS = {
     "network_error": "the network or the server failed",
     "send_error": "the server refused them",
 }
-"""Each text is an error of its own on the page, so a stranger must not choose it."""
+"""The messages for the SDKs' reason codes. Each message becomes a separate error kind, so a client must not be able
+to choose the text."""

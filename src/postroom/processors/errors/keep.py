@@ -1,4 +1,4 @@
-"""How long errors are kept, and forgetting a user."""
+"""Data retention for errors: deletes old rows, and erases a user's data."""
 
 import time
 from typing import Any
@@ -14,8 +14,8 @@ from .secrets import REMOVED
 
 
 def forget(user: Any) -> None:
-    """Deletes all reports of errors that this user had, or that contain the user's e-mail address. The counts stay.
-    Give it the user, because the id alone does not tell the address."""
+    """Deletes the reports of this user's errors, and those that contain the user's e-mail address. The counts stay.
+    Pass the user object, because the address cannot be read from an id."""
     ErrorSample.objects.filter(user=id_of(user)).delete()
     field = getattr(user, "get_email_field_name", None)
     if address := str(getattr(user, field(), "") or "") if field else "":
@@ -23,8 +23,8 @@ def forget(user: Any) -> None:
 
 
 def erase(value: Value, delete: bool) -> int:
-    """Counts the reports and the kinds of errors that contain the value. With ``delete``, it deletes the reports, and
-    removes the value from the texts of the kinds."""
+    """Returns the number of reports and error kinds that contain the value. With ``delete``, it also deletes those
+    reports, and removes the value from the texts of those kinds."""
     limits = {"title": 200, "message": 500, "place": 300}
     kinds = [
         (kind, texts)

@@ -1,4 +1,4 @@
-"""Decides which errors are of the same kind. These are shown as one, and counted."""
+"""Groups errors: computes the kind, a hash that is equal for errors that are shown and counted as one."""
 
 import hashlib
 import re
@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from . import normalize
 from .queues import Frame, Report
 from .sentry_event import (
-    NO_ERRORS,
+    INFO_LEVELS,
     Json,
     as_dict,
     as_list,
@@ -22,36 +22,41 @@ from .sentry_event import (
 
 T = TypeVar("T")
 
-DEFAULT = "{{ default }}"
-"""In a fingerprint, it stands for the kind that the error has without one."""
+DEFAULT_FINGERPRINT = "{{ default }}"
+"""The placeholder in a Sentry fingerprint that stands for the default grouping."""
 
 
 def kind_of(event: Json, *, mask: bool = True) -> str:
-    """Errors are of the same kind if the same line of the application's code has raised the same exception, for the
-    same causes, also if that line has moved. Without source lines, the function decides. An application can decide
-    itself, by the event's ``fingerprint``.
+    """Returns the kind of a Sentry event: the hash by which errors are grouped.
 
-    Without ``mask``, most identifiers in a message count, as they do in the kinds that the second release stores."""
-    return digest(parts_of(event, lambda event: _usual_kind(event, mask)), level_of(event))
+    Errors have the same kind if the same line of the application's code raised the same exception with the same
+    causes, even if that line has moved. Without source lines, the function is compared instead. An application can
+    override this with the event's ``fingerprint``.
+
+    With ``mask=False``, most identifiers in a message are significant, as in the kinds that release ad953c2
+    stores."""
+    return digest(fingerprint_parts(event, lambda event: _default_parts(event, mask)), level_of(event))
 
 
-def parts_of(event: Json, usual_kind: Callable[[Json], list[str]]) -> list[str]:
-    """The event's fingerprint, with the usual kind where it asks for that."""
+def fingerprint_parts(event: Json, default_parts: Callable[[Json], list[str]]) -> list[str]:
+    """Returns the strings to hash for an event: its fingerprint, with ``{{ default }}`` replaced by the result of
+    ``default_parts``."""
     parts: list[str] = []
     for part in _fingerprint(event)[:20]:
-        parts += usual_kind(event) if part == DEFAULT else [str(part)]
+        parts += default_parts(event) if part == DEFAULT_FINGERPRINT else [str(part)]
     return parts
 
 
 def has_fingerprint(event: Json) -> bool:
-    """Whether the application has decided of what kind this error is."""
-    return _fingerprint(event) != [DEFAULT]
+    """Returns whether the application has overridden the event's grouping with a custom fingerprint."""
+    return _fingerprint(event) != [DEFAULT_FINGERPRINT]
 
 
 def kind_of_report(report: Report, *, mask: bool = True) -> str:
-    """The kind of an event of which we have only the report, or whose lines are known only now, from a source map."""
+    """Returns the kind of a report, ignoring any fingerprint. It is used when the original event is no longer
+    available: for stored reports, and after source maps have been applied. ``mask`` is as for ``kind_of``."""
     if not report.exceptions:
-        return digest([report.details.get("logger", ""), *_said(report.message, mask)], report.level)
+        return digest([report.details.get("logger", ""), *_message_parts(report.message, mask)], report.level)
     raised = []
     for each in report.exceptions:
         frame = innermost(each.frames, lambda frame: frame.in_app) or Frame("", "", 0)
@@ -59,35 +64,40 @@ def kind_of_report(report: Report, *, mask: bool = True) -> str:
         if report.platform in _WITHOUT_TRACEBACKS:
             function = " ".join([frame.function for frame in each.frames if frame.in_app][-2:])
         line = frame.failing_line
-        raised.append(_raised_at(each.type, each.message, frame.file, function, line, report.platform, mask))
+        raised.append(_exception_parts(each.type, each.message, frame.file, function, line, report.platform, mask))
     return digest(_with_causes(raised), report.level)
 
 
 def innermost(frames: Sequence[T], in_app: Callable[[T], bool]) -> T | None:
-    """Where the application's own code was when an exception was raised. If none of it was running, the function that
-    raised it. None if there are no frames."""
+    """Returns the innermost frame of the application's own code, or else the innermost frame of all. Returns None if
+    there are no frames."""
     return next(filter(in_app, reversed(frames)), frames[-1] if frames else None)
 
 
 def _fingerprint(event: Json) -> list[Any]:
-    return as_list(event.get("fingerprint")) or [DEFAULT]
+    """Returns the event's fingerprint, or the default one if it has none."""
+    return as_list(event.get("fingerprint")) or [DEFAULT_FINGERPRINT]
 
 
 def digest(parts: Iterable[str], level: str = "") -> str:
-    parts = [*parts, level] if level in NO_ERRORS else parts
+    """Returns a hash of the parts, as 32 hexadecimal digits. A level below "warning" is hashed too, so that
+    informational messages are not grouped with errors."""
+    parts = [*parts, level] if level in INFO_LEVELS else parts
     return hashlib.sha256("\0".join(parts).encode("utf-8", "replace")).hexdigest()[:32]
 
 
-def _usual_kind(event: Json, mask: bool) -> list[str]:
+def _default_parts(event: Json, mask: bool) -> list[str]:
+    """Returns the strings to hash for the default grouping: those of the event's exceptions, or else its logger and
+    its normalized message."""
     exceptions = exceptions_of(event)
     if not exceptions:
-        log = as_dict(event.get("logentry") or event.get("message"))  # Java's library uses the other name
+        log = as_dict(event.get("logentry") or event.get("message"))  # the Java SDK uses "message"
         text = str(log.get("message") or message_of(event))
         if log.get("params") and not normalize.has_words(text):
             text = message_of(event)
-        elif log.get("params"):  # they are apart, so what remains is the program's own text
-            return [str(event.get("logger")), normalize.template(text)]
-        return [str(event.get("logger")), *_said(text, mask)]
+        elif log.get("params"):  # the parameters are separate, so the text is a constant format string
+            return [str(event.get("logger")), normalize.mask_numbers(text)]
+        return [str(event.get("logger")), *_message_parts(text, mask)]
     raised = []
     for each in exceptions:
         frames = frames_of(each)
@@ -98,60 +108,66 @@ def _usual_kind(event: Json, mask: bool) -> list[str]:
         function = function_of(event, frame)
         if platform in _WITHOUT_TRACEBACKS:
             function = " ".join([function_of(event, frame) for frame in frames if is_in_app(frame)][-2:])
-        raised.append(_raised_at(str(each.get("type")), str(each.get("value")), file, function, line, platform, mask))
+        raised.append(
+            _exception_parts(str(each.get("type")), str(each.get("value")), file, function, line, platform, mask)
+        )
     return _with_causes(raised)
 
 
 def _with_causes(raised: list[list[str]]) -> list[str]:
-    """``raised``: the last one is what was reported. How often a cause occurred does not matter, because a program
-    may have tried several times."""
+    """Returns the parts of the reported exception, which is the last of ``raised``, followed by those of its distinct
+    causes. Repeated causes count once, because a program may have retried."""
     causes = {tuple(each) for each in raised[:-1]} - {tuple(raised[-1])}
     return [*raised[-1], *(part for cause in sorted(causes) for part in cause)]
 
 
 _WITHOUT_TRACEBACKS = ("go",)
-"""Platforms whose errors do not know where they came from. The last function is often one that reports all errors, so
-the one before it counts too, and so does the message."""
-_SCRIPTS = ("javascript", "node")
-"""Platforms whose code may be built: then files have hashes in their names, and each build renames functions."""
-_OF_THE_LANGUAGE = {
-    **dict.fromkeys(_SCRIPTS, ("TypeError", "ReferenceError", "RangeError", "SyntaxError")),
+"""The platforms whose errors do not record where they arose. The innermost function is often a shared error reporter,
+so its caller and the message are used for grouping too."""
+_JAVASCRIPT_PLATFORMS = ("javascript", "node")
+"""The platforms whose code may be bundled. File names then contain hashes, and each build renames functions."""
+_RUNTIME_ERRORS = {
+    **dict.fromkeys(_JAVASCRIPT_PLATFORMS, ("TypeError", "ReferenceError", "RangeError", "SyntaxError")),
     "java": ("NullPointerException", "ClassCastException"),
 }
-"""The browser or Java itself raises them, so names in their messages are names in the code."""
+"""The exceptions that each platform's runtime raises itself. Names in their messages are identifiers in the code, not
+data."""
 
 
-def _raised_at(
+def _exception_parts(
     exception: str, message: str, file: str, function: str, line: str, platform: str, mask: bool
 ) -> list[str]:
-    is_script, has_traceback = platform in _SCRIPTS, platform not in _WITHOUT_TRACEBACKS
-    function = normalize.code_name(function[:300])
+    """Returns the strings that identify one exception: its type, its normalized location, and its source line. If
+    there is no usable source line, all or part of the normalized message takes its place."""
+    is_script, has_traceback = platform in _JAVASCRIPT_PLATFORMS, platform not in _WITHOUT_TRACEBACKS
+    function = normalize.symbol_name(function[:300])
     folder, _, name = file.partition("?")[0][-300:].replace("\\", "/").rpartition("/")
     is_file = is_script or re.search(r"\.\w{1,4}$", name)
-    name = normalize.file_name(name) if is_file else normalize.code_name(name)
+    name = normalize.file_name(name) if is_file else normalize.symbol_name(name)
     if is_script:
-        # Of Cart.checkout and t.checkout, only the last part keeps its name.
+        # A minifier turns Cart.checkout into t.checkout, so only the last part is stable.
         function = re.split(r"[. ]", function.partition(" [as ")[0].removesuffix(" code"))[-1]
         function = function if re.fullmatch(r"(?!(?:anonymous|global|module|eval)$|_0x)\w{4,}", function) else ""
-        line = "" if "{snip}" in line or len(line) >= 200 else line  # it is built code
+        line = "" if "{snip}" in line or len(line) >= 200 else line  # minified code
     if line.strip() and has_traceback:
         return [exception, name, function, line.strip()]
     folder = re.sub(r"^[\w-]+://[^/]*", "", folder).rpartition("/")[2]
     if is_script and folder and "." not in name:
-        name = ""  # a page with a script in it, such as /orders/17
+        name = ""  # a page with an inline script, such as /orders/17
     place = [exception, f"{re.sub('[0-9]', '', normalize.file_name(folder))}/{name}"]
-    if exception in _OF_THE_LANGUAGE.get(platform, ()):
-        mask = mask and is_script and not normalize.names_code(message[: normalize.LONGEST])
-        return [*place, function, *_said(message, mask, normalize.message_of_code)]
+    if exception in _RUNTIME_ERRORS.get(platform, ()):
+        mask = mask and is_script and not normalize.reports_missing_name(message[: normalize.MAX_MESSAGE_LENGTH])
+        return [*place, function, *_message_parts(message, mask, normalize.runtime_message)]
     if function in ("", "?", "<unknown>"):
-        return [*place, *_said(message, mask)]
+        return [*place, *_message_parts(message, mask)]
     if not has_traceback:
-        return [*place, function, *_said(message, mask)]
-    said, *codes = _said(message, mask) if mask else [message]
-    return [*place, function, normalize.what_went_wrong(said), *codes]
+        return [*place, function, *_message_parts(message, mask)]
+    normalized, *codes = _message_parts(message, mask) if mask else [message]
+    return [*place, function, normalize.failure_keywords(normalized), *codes]
 
 
-def _said(message: str, mask: bool, simplify: Callable[[str], str] = normalize.without_names) -> list[str]:
-    """Returns the parts of a kind that come from a message."""
-    message, codes = normalize.masked(message[: normalize.LONGEST]) if mask else (message, ())
+def _message_parts(message: str, mask: bool, simplify: Callable[[str], str] = normalize.mask_names) -> list[str]:
+    """Returns the strings that a message contributes to a kind: its text, normalized by ``simplify``, and with
+    ``mask`` also its status codes and error codes."""
+    message, codes = normalize.mask_identifiers(message[: normalize.MAX_MESSAGE_LENGTH]) if mask else (message, ())
     return [simplify(message), *codes]

@@ -1,4 +1,4 @@
-"""What the pages show. Times are seconds since the epoch."""
+"""The tables of the errors app. Times are seconds since the epoch."""
 
 from django.conf import settings
 from django.db import models
@@ -6,7 +6,7 @@ from django.urls import reverse
 
 
 class ErrorKind(models.Model):
-    """Errors that are the same, as ``kinds.kind_of`` decides."""
+    """A group of errors for which ``kinds.kind_of`` returns the same hash, with their count and status."""
 
     kind = models.CharField(max_length=32, primary_key=True)
     title = models.CharField(max_length=200)
@@ -15,17 +15,17 @@ class ErrorKind(models.Model):
     count = models.BigIntegerField(default=0)
     first_seen = models.FloatField()
     last_seen = models.FloatField(db_index=True)
-    resolved = models.FloatField(null=True)  # when somebody said so
-    news = models.CharField(max_length=8, default="")  # what people do not know yet: "new" or "returned"
-    told = models.BigIntegerField(default=0)  # the count that people know
+    resolved = models.FloatField(null=True)  # when it was marked as resolved
+    news = models.CharField(max_length=8, default="")  # the pending notification: "new", "returned" or ""
+    told = models.BigIntegerField(default=0)  # the count at the last notification
     releases = models.JSONField(default=dict)  # the latest ones: release → [count, last seen]
-    public = models.BooleanField(default=False)  # it came with the public key, so a stranger can have invented it
+    public = models.BooleanField(default=False)  # sent with the public key, so it may be forged
 
     class Meta:
         db_table = "error_kind"
 
     def __str__(self) -> str:
-        """Its title and the first line of its message, as one line."""
+        """Returns the title and the first line of the message, as one line."""
         message = self.message.strip().partition("\n")[0][:150]
         return ": ".join(filter(None, (" ".join(text.split()) for text in (self.title, message))))
 
@@ -34,13 +34,13 @@ class ErrorKind(models.Model):
 
     @property
     def link(self) -> str:
-        """Its page, for mails and chats. Empty if the setting ERRORS_URL is missing."""
+        """The absolute URL of this error's page, for mails and chats, or "" if ERRORS_URL is not set."""
         page = getattr(settings, "ERRORS_URL", "")
         return f"{page.rstrip('/')}/{self.kind}/" if page else ""
 
 
 class ErrorSample(models.Model):
-    """One of the latest reports of this kind, as JSON."""
+    """One of the latest reports of an error kind, stored as JSON."""
 
     kind = models.ForeignKey(ErrorKind, models.CASCADE, related_name="+")
     at = models.FloatField(db_index=True)
@@ -52,7 +52,7 @@ class ErrorSample(models.Model):
 
 
 class SourceMap(models.Model):
-    """The source map of a built script: a packed ``source_maps.Script``."""
+    """The source map of a built script, stored as a compressed ``source_maps.Script``."""
 
     debug_id = models.CharField(max_length=36, primary_key=True)
     content = models.BinaryField()
@@ -63,9 +63,9 @@ class SourceMap(models.Model):
 
 
 class ErrorMail(models.Model):
-    """When the next mail goes out, or when the last one did."""
+    """The time for which the latest notification mail of a category was scheduled. It may be in the past."""
 
-    about = models.CharField(max_length=8, primary_key=True)  # as in queues.News
+    about = models.CharField(max_length=8, primary_key=True)  # the category: see queues.About
     planned = models.FloatField()
 
     class Meta:

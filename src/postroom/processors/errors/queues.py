@@ -1,4 +1,4 @@
-"""What is published about errors. It contains no secrets: ``report.py`` has removed them."""
+"""The queues and payloads of the errors app. Payloads contain no secrets: ``report.py`` has removed them."""
 
 from dataclasses import dataclass, field
 from typing import Literal
@@ -8,7 +8,7 @@ from postroom import Queue
 
 @dataclass(frozen=True)
 class Frame:
-    """A function that was running. ``source``: lines around ``line``, of which the first has the number ``first``."""
+    """A stack frame. ``source`` holds the lines around ``line``, starting at line number ``first``."""
 
     file: str
     function: str
@@ -18,18 +18,18 @@ class Frame:
     first: int = 0
     source: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
-    debug_id: str = ""  # of a built script: names its source map
+    debug_id: str = ""  # identifies the source map of a built script
 
     @property
     def failing_line(self) -> str:
-        """The source code of ``line``. Empty if it is unknown."""
+        """The source code of ``line``, or "" if it is unknown."""
         index = self.line - self.first
         return self.source[index] if 0 <= index < len(self.source) else ""
 
 
 @dataclass(frozen=True)
 class Raised:
-    """An exception. The function that raised it is the last of ``frames``."""
+    """An exception with its traceback. The last of ``frames`` raised it."""
 
     type: str
     message: str
@@ -38,7 +38,7 @@ class Raised:
 
 @dataclass(frozen=True)
 class Report:
-    """One error. ``exceptions``: the last one is what was reported, and those before it are its causes."""
+    """One occurrence of an error. The last of ``exceptions`` was reported, and those before it are its causes."""
 
     id: str
     at: float  # seconds since the epoch
@@ -52,38 +52,40 @@ class Report:
     url: str = ""
     user: str = ""  # the user's id
     details: dict[str, str] = field(default_factory=dict)
-    before: list[str] = field(default_factory=list)  # what happened before, such as log lines
-    has_fingerprint: bool = False  # the application has decided of what kind it is
+    before: list[str] = field(default_factory=list)  # Sentry's breadcrumbs, such as log lines
+    has_fingerprint: bool = False  # the application has overridden the grouping
     level: str = ""  # such as "error", "warning" or "info"
 
 
 @dataclass
 class Occurred:
-    """Errors of one kind, counted by one process within a second or so. ``report`` is the first of them.
+    """The errors of one kind that one process counted in about a second. ``report`` describes the first of them.
 
-    ``public``: they came with the public key, as those of browsers do, so a stranger can have invented them."""
+    ``public`` means that they were sent with the public key, as those of browsers are, so they may be forged."""
 
-    kind: str  # for the first release: see legacy_kinds.py
+    kind: str  # the kind as release 9828227 computes it: see legacy_kinds.py
     report: Report
     count: int
     last: float
     public: bool = False
-    same: str = ""  # for the second release: kinds.kind_of without the mask; empty if the first has published it
-    masked: str = ""  # what kinds.kind_of says; empty if one of these releases has published it
+    same: str = ""  # the kind as release ad953c2 computes it, with mask=False; empty in events from 9828227
+    masked: str = ""  # the current kind, from kinds.kind_of; empty in events from 9828227 and ad953c2
 
 
 About = Literal["site", "public", "digest"]
-"""New errors of the site itself, new ones that came with the public key, or known ones."""
+"""The category of a notification: the site's new errors, new errors sent with the public key, or the digest of known
+errors."""
 
 
 @dataclass(frozen=True)
 class News:
-    """It is time to tell people about errors."""
+    """A request to send the notification of one category."""
 
     about: About
 
 
 browser_errors = Queue("browser_errors", Occurred)
-"""Their worker finds the source code, and publishes them to ``errors``."""
+"""The queue of errors sent with the public key. Its worker applies source maps, and republishes them to
+``errors``."""
 errors = Queue("errors", Occurred)
 error_news = Queue("error_news", News)

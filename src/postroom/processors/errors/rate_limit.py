@@ -1,4 +1,4 @@
-"""Limits how many errors one address may send, so that a stranger cannot fill the database."""
+"""Limits the rate of errors from each IP address, so that one client cannot fill the database."""
 
 import time
 from collections import OrderedDict
@@ -7,40 +7,41 @@ from threading import Lock
 
 from django.http import HttpRequest
 
-MOST_A_MINUTE = 600
-"""Errors that a web process accepts from one address. After a pause, as many may come at once."""
-MOST_ADDRESSES = 10_000
-"""That are remembered. Then the one is forgotten that has sent nothing for the longest time."""
+MAX_PER_MINUTE = 600
+"""The number of errors per minute that a web process accepts from one address. It is also the largest burst."""
+MAX_ADDRESSES = 10_000
+"""The number of addresses that are tracked. Beyond it, the least recently used one is evicted."""
 
 _lock = Lock()
-_left: OrderedDict[str, tuple[float, float]] = OrderedDict()
-"""How many errors each address may still send, and when that was so."""
+_buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
+"""The token bucket of each address: how many errors it may still send, and when that was computed."""
 
 
 def may_send(request: HttpRequest) -> bool:
-    """Whether the sender has not reached the limit. Counts one error."""
-    address, now = _address(request), time.monotonic()
+    """Counts one error against the client's rate limit, and returns whether it is allowed."""
+    address, now = _client_address(request), time.monotonic()
     with _lock:
-        left, at = _left.pop(address, (MOST_A_MINUTE, now))
-        left = min(MOST_A_MINUTE, left + (now - at) * MOST_A_MINUTE / 60)
-        _left[address] = (left - 1 if left >= 1 else left, now)
-        if len(_left) > MOST_ADDRESSES:
-            _left.popitem(last=False)
+        left, at = _buckets.pop(address, (MAX_PER_MINUTE, now))
+        left = min(MAX_PER_MINUTE, left + (now - at) * MAX_PER_MINUTE / 60)
+        _buckets[address] = (left - 1 if left >= 1 else left, now)
+        if len(_buckets) > MAX_ADDRESSES:
+            _buckets.popitem(last=False)
     return left >= 1
 
 
-def _address(request: HttpRequest) -> str:
-    """The address of the sender. If a proxy of our own network has passed the request on, the proxy names it."""
-    sender = _parsed(request.META.get("REMOTE_ADDR", ""))
+def _client_address(request: HttpRequest) -> str:
+    """Returns the key by which a client is limited: its IPv4 address, or its IPv6 /64 prefix. If the peer has no
+    public address, it is taken for a proxy, and the last entry of X-Forwarded-For is used."""
+    sender = _parse_ip(request.META.get("REMOTE_ADDR", ""))
     if sender is None or not sender.is_global:
-        sender = _parsed(request.headers.get("X-Forwarded-For", "").rpartition(",")[2].strip()) or sender
-    if isinstance(sender, IPv6Address):  # everybody has 2⁶⁴ of them
+        sender = _parse_ip(request.headers.get("X-Forwarded-For", "").rpartition(",")[2].strip()) or sender
+    if isinstance(sender, IPv6Address):  # one client usually controls a whole /64
         return str(sender.ipv4_mapped or int(sender) >> 64)
     return str(sender)
 
 
-def _parsed(address: str) -> IPv4Address | IPv6Address | None:
-    """None for a Unix socket."""
+def _parse_ip(address: str) -> IPv4Address | IPv6Address | None:
+    """Parses an IP address. Returns None if it is invalid, as it is for a Unix socket."""
     try:
         return ip_address(address)
     except ValueError:

@@ -1,6 +1,6 @@
-"""Removes passwords, tokens and the like from what is reported.
+"""Removes passwords, tokens and other secrets from error reports.
 
-Strangers choose what browsers report, so every pattern here needs only time in proportion to its text."""
+Reports from browsers are untrusted, so every pattern here must run in linear time."""
 
 import json
 import re
@@ -9,16 +9,17 @@ from functools import lru_cache
 from typing import Any
 
 REMOVED = "[removed]"
-SHORTEST, LONGEST = 6, 500
-"""Characters. Other secrets are removed where their names say so, but not where a text repeats them."""
-MOST_SECRETS = 200
+MIN_SECRET_LENGTH, MAX_SECRET_LENGTH = 6, 500
+"""The lengths of the secret values that are searched for in other texts. A shorter or longer one is removed only
+where its name marks it as a secret."""
+MAX_SECRETS = 200
 
-_IN_NAMES = re.compile(
+_SECRET_SUBSTRINGS = re.compile(
     r"passw|passphrase|passcode|pwd|secret|token|(?:api|access|private|signing|encryption|master|ssh)key|credential|"
     r"authori[sz]ation|bearer|cookie|csrf|xsrf|session(?:id|key)|signature|cardnum"
 )
-_WORDS = {"pass", "pw", "pin", "otp", "auth", "sid", "jwt", "cvc", "cvv", "iban"}
-"""A name with one of these as a whole word is secret. Other words may contain them, such as "compass"."""
+_SECRET_WORDS = {"pass", "pw", "pin", "otp", "auth", "sid", "jwt", "cvc", "cvv", "iban"}
+"""The words that mark a name as secret only as whole words, because harmless ones such as "compass" contain them."""
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 _NAME = r"""(?<![\w-])([\w-]++)[\\"'\]]{0,20}\s{0,3}"""
@@ -30,54 +31,62 @@ _LITERAL = r"""(\\*+(?:\"{3}|'{3}|["']))(?:(?!(?<!\\)\1).)*+(?:\1)?"""
 _VALUE_IN_TEXT = re.compile(rf"{_TYPE}[\w.]{{0,30}}\(?{_LITERAL}|[\[({{][^\])}}]*+|[^\s,;&)}}\]]++", re.DOTALL)
 _VALUE_IN_CODE = re.compile(rf"{_TYPE}[bfru]{{0,2}}{_LITERAL}", re.DOTALL | re.IGNORECASE)
 
-_WITHOUT_NAME = (
+_SECRET_FORMATS = (
     re.compile(r"""((?<![\w-])(?:authorization|cookie|set-cookie): ?)[^\r\n"']++""", re.IGNORECASE),
     re.compile(r"((?<!\w)(?:bearer|basic) )[\w.~+/=-]{8,}", re.IGNORECASE),
     re.compile(r"""(://[^\s"'/:@]*+:)(?!\d{1,5}/)(?:(?!://)[^\s"'])+(?=@)"""),
     re.compile(r"()(?<![\w-])eyJ[\w-]{5,}+\.[\w-]++(?:\.[\w-]*+)?"),  # a JSON web token
 )
-_IN_PATH = re.compile(r"(?<=/)(?![0-9a-f-]{32,36}(?:[/?#]|$))(?=[^/?#]*\d)[\w.:~=-]{24,}(?=[/?#]|$)", re.IGNORECASE)
-"""A long part with digits that is no UUID: usually a signed link."""
+"""The patterns of secrets that are recognized by their format. Group 1 is the prefix to keep."""
+_TOKEN_IN_PATH = re.compile(
+    r"(?<=/)(?![0-9a-f-]{32,36}(?:[/?#]|$))(?=[^/?#]*\d)[\w.:~=-]{24,}(?=[/?#]|$)", re.IGNORECASE
+)
+"""Matches a long path segment that contains a digit and is not a UUID. It is usually the token of a signed link."""
 
 _QUOTED = re.compile(r"""b?(["'])(.*)\1""", re.DOTALL)
-_USUAL = re.compile(
+_COMMON_VALUE = re.compile(
     r"(?:pass|word|secret|token|key|cookie|csrf|xsrf|middleware|session|id|api|access|refresh|auth|bearer|basic|http|"
     r"none|null|true|false|filtered|removed|[\W_])++",
     re.IGNORECASE,
 )
-"""The value of a variable such as ``token_name``. Many texts contain it."""
+"""Matches values that consist only of common words, such as that of a variable ``token_name``. They are not searched
+for, because many harmless texts contain them."""
 
 
 def is_secret(name: str) -> bool:
-    """Whether a variable or a field of this name has a secret value."""
+    """Returns whether the name of a variable or field suggests that its value is a secret."""
     return _is_secret(name[:200])  # the cache must not keep long names
 
 
 @lru_cache(1000)
 def _is_secret(name: str) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
-    return not _WORDS.isdisjoint(words) or _IN_NAMES.search("".join(words)) is not None
+    return not _SECRET_WORDS.isdisjoint(words) or _SECRET_SUBSTRINGS.search("".join(words)) is not None
 
 
 def without_secrets(text: str, known: Iterable[str] = ()) -> str:
-    """The text without what looks like a secret, and without the ``known`` ones."""
-    return _without_named(_without_others(text, known), _NAME_IN_TEXT, _VALUE_IN_TEXT)
+    """Returns the text with ``REMOVED`` in place of the ``known`` secrets and of anything that looks like one."""
+    return _redact_named(_redact_unnamed(text, known), _NAME_IN_TEXT, _VALUE_IN_TEXT)
 
 
 def without_literals(code: str, known: Iterable[str] = ()) -> str:
-    """A line of source code without passwords that are written there. Names and calls stay."""
-    return _without_named(_without_others(code, known), _NAME_IN_CODE, _VALUE_IN_CODE)
+    """Returns a line of source code with ``REMOVED`` in place of hard-coded and ``known`` secrets. Names and calls
+    stay."""
+    return _redact_named(_redact_unnamed(code, known), _NAME_IN_CODE, _VALUE_IN_CODE)
 
 
-def _without_others(text: str, known: Iterable[str]) -> str:
+def _redact_unnamed(text: str, known: Iterable[str]) -> str:
+    """Replaces the ``known`` secrets, and those with a recognizable format, with ``REMOVED``."""
     for secret in known:
         text = text.replace(secret, REMOVED)
-    for pattern in _WITHOUT_NAME:
+    for pattern in _SECRET_FORMATS:
         text = pattern.sub(lambda match: match[1] + REMOVED, text)
     return text
 
 
-def _without_named(text: str, name: re.Pattern[str], value: re.Pattern[str]) -> str:
+def _redact_named(text: str, name: re.Pattern[str], value: re.Pattern[str]) -> str:
+    """Replaces each value that follows a secret name with ``REMOVED``. The two patterns match a name with its
+    separator, and a value."""
     parts, done = [], 0
     for name_match in name.finditer(text):
         at = name_match.end()
@@ -90,28 +99,33 @@ def _without_named(text: str, name: re.Pattern[str], value: re.Pattern[str]) -> 
 
 
 def without_tokens(url: str) -> str:
-    """An address without the parts of its path that look like a token."""
-    return _IN_PATH.sub(REMOVED, url)
+    """Returns the URL with ``REMOVED`` in place of each path segment that looks like a token."""
+    return _TOKEN_IN_PATH.sub(REMOVED, url)
 
 
 def secrets_of(data: Any) -> list[str]:
-    """The values that are secret by their names, anywhere in this JSON, the longest first. An error's message can
-    repeat them."""
+    """Returns the values stored under secret names anywhere in the JSON data, longest first. The caller removes them
+    from other texts, such as an error's message."""
     secrets: set[str] = set()
     todo = [(False, data)]
-    while todo and len(secrets) < MOST_SECRETS:
+    while todo and len(secrets) < MAX_SECRETS:
         secret, value = todo.pop()
         if isinstance(value, dict):
             todo += [(is_secret(str(name)), part) for name, part in value.items()]
         elif isinstance(value, list):
             todo += [(secret, part) for part in value]
-        elif secret and isinstance(value, str) and len(value) <= LONGEST:
-            secrets |= {way for way in _ways_to_write(value) if len(way) >= SHORTEST and not _USUAL.fullmatch(way)}
+        elif secret and isinstance(value, str) and len(value) <= MAX_SECRET_LENGTH:
+            secrets |= {
+                spelling
+                for spelling in _spellings(value)
+                if len(spelling) >= MIN_SECRET_LENGTH and not _COMMON_VALUE.fullmatch(spelling)
+            }
     return sorted(secrets, key=len, reverse=True)
 
 
-def _ways_to_write(value: str) -> set[str]:
-    """Sentry's library reports variables as Python writes them, in quotes."""
+def _spellings(value: str) -> set[str]:
+    """Returns the forms in which a value may appear in a text: as given, unquoted, unescaped, and escaped for Python
+    or JSON. The Python SDK reports variables as their ``repr``."""
     quoted = _QUOTED.fullmatch(value)
     text = re.sub(r"\\(.)", r"\1", quoted[2]) if quoted else value
     return {value, quoted[2] if quoted else value, text, repr(text)[1:-1], json.dumps(text)[1:-1]}

@@ -1,6 +1,6 @@
-"""Reads the parts of an event that a Sentry library has made.
+"""Reads the fields of an event from a Sentry SDK.
 
-Browsers send events too, so anybody can send anything: every value may be missing or of another type."""
+Browsers send events too, so the input is untrusted: any value may be missing or have the wrong type."""
 
 import logging
 import re
@@ -8,37 +8,40 @@ from typing import Any
 
 Json = dict[str, Any]
 
-NO_ERRORS = ("trace", "debug", "log", "info")
-"""Levels of messages that only say what happens."""
-LONGEST_LINE, LONGEST_PARAMETER = 10_000, 500
-"""Characters of a log line before its parameters are filled in, and of each parameter."""
+INFO_LEVELS = ("trace", "debug", "log", "info")
+"""The levels of informational messages, which are not errors."""
+MAX_LINE_LENGTH, MAX_PARAMETER_LENGTH = 10_000, 500
+"""The maximum length of a log message before its parameters are filled in, and of each parameter."""
 
 
 def exceptions_of(event: Json) -> list[Json]:
-    """The last one is what was reported, and those before it are its causes."""
+    """Returns the event's exceptions. The last one was reported, and those before it are its causes."""
     exceptions = event.get("exception")
     if isinstance(exceptions, dict):
-        exceptions = exceptions.get("values", [exceptions])  # old libraries send one alone
+        exceptions = exceptions.get("values", [exceptions])  # old SDKs send a single exception
     return dicts(exceptions)
 
 
 def frames_of(exception: Json) -> list[Json]:
-    """The functions that were running. The last one raised the exception."""
+    """Returns the stack frames of an exception, outermost first."""
     return dicts(as_dict(exception.get("stacktrace")).get("frames"))
 
 
 def function_of(event: Json, frame: Json) -> str:
-    """The name of the function. In compiled programs without names, its place in the file: the program's address in
-    memory is another one each time it runs."""
-    name, at = str(frame.get("function") or ""), _address(frame.get("instruction_addr"))
+    """Returns the name of a frame's function. For a compiled program without symbols, returns the offset in its
+    binary instead, because the absolute address changes with each run."""
+    name, at = str(frame.get("function") or ""), _parse_address(frame.get("instruction_addr"))
     if at is None or name not in ("", "<redacted>"):
         return name
     images = [frame, *dicts(as_dict(event.get("debug_meta")).get("images"))]
-    starts = [start for image in images if (start := _address(image.get("image_addr"))) is not None and start <= at]
+    starts = [
+        start for image in images if (start := _parse_address(image.get("image_addr"))) is not None and start <= at
+    ]
     return f"at {at - max(starts):x}" if starts else ""
 
 
-def _address(value: Any) -> int | None:
+def _parse_address(value: Any) -> int | None:
+    """Parses a memory address such as "0x7f3a". Returns None if it is invalid."""
     try:
         return int(value, 0) if isinstance(value, str) and len(value) < 30 else None
     except ValueError:
@@ -46,12 +49,13 @@ def _address(value: Any) -> int | None:
 
 
 def is_in_app(frame: Json) -> bool:
-    """Whether this is the application's own code. If the library does not say, it is, unless we know the module."""
+    """Returns whether a frame belongs to the application's own code. A frame that the SDK has not marked does, unless
+    its module is part of a known platform or framework."""
     in_app = frame.get("in_app")
-    return in_app is not False and (in_app is True or not str(frame.get("module")).startswith(_OF_PLATFORMS))
+    return in_app is not False and (in_app is True or not str(frame.get("module")).startswith(_PLATFORM_MODULES))
 
 
-_OF_PLATFORMS = (
+_PLATFORM_MODULES = (
     "java.",
     "javax.",
     "jakarta.",
@@ -74,30 +78,32 @@ _OF_PLATFORMS = (
     "System.",
     "Microsoft.",
 )
-"""Sentry's library for Java only marks what it is told, and leaves the rest to the server."""
+"""The module prefixes of platforms and frameworks. The Java SDK marks only the packages that it is configured with,
+and leaves the rest to the server."""
 
 
 def level_of(event: Json) -> str:
-    """Such as "error", "warning" or "info". Old libraries for Python send a number."""
+    """Returns the event's level, such as "error" or "info", or "" if it has no valid one. Old Python SDKs send a
+    number, which is converted."""
     level = event.get("level")
     name = str(logging.getLevelName(level) if type(level) is int else level).lower()
     return name if level and re.fullmatch("[a-z]{1,20}", name) else ""
 
 
 def message_of(event: Json) -> str:
-    """The log line, or what else was reported without an exception."""
+    """Returns the event's log message or plain message, with its parameters filled in, or "" if it has none."""
     log = event.get("logentry") or event.get("message") or ""
     if isinstance(log, dict):
-        log = log.get("formatted") or _with_parameters(str(log.get("message") or ""), log.get("params"))
+        log = log.get("formatted") or _format_message(str(log.get("message") or ""), log.get("params"))
     return str(log)
 
 
 _PLACEHOLDER = re.compile(r"%(?:\((\w+)\))?[-+#0-9.*]*[hlL]?([a-zA-Z%])|\{(\w*)(?:[:!][^{}]*)?\}")
 
 
-def _with_parameters(text: str, parameters: Any) -> str:
-    """The log line with its parameters, which are a list or an object. Never use Python's own formatting here: a
-    stranger could ask for a text of a billion characters."""
+def _format_message(text: str, parameters: Any) -> str:
+    """Returns a log message with its placeholders filled from a list or dict of parameters. It avoids Python's own
+    formatting, where an untrusted field width could produce a billion characters."""
     if isinstance(parameters, list):
         named = {str(number): value for number, value in enumerate(parameters)}
     elif isinstance(parameters, dict):
@@ -110,13 +116,13 @@ def _with_parameters(text: str, parameters: Any) -> str:
         if match[2] == "%":
             return "%"
         name = match[1] or match[3]
-        return str(named[name] if name in named else next(left, match[0]))[:LONGEST_PARAMETER]
+        return str(named[name] if name in named else next(left, match[0]))[:MAX_PARAMETER_LENGTH]
 
-    return _PLACEHOLDER.sub(fill, text[:LONGEST_LINE])
+    return _PLACEHOLDER.sub(fill, text[:MAX_LINE_LENGTH])
 
 
 def tags_of(event: Json) -> Json:
-    """Some libraries send them as an object, and some as a list of pairs."""
+    """Returns the event's tags as a dict. Some SDKs send an object, and others a list of pairs."""
     tags = event.get("tags")
     if isinstance(tags, dict):
         return tags
@@ -125,12 +131,15 @@ def tags_of(event: Json) -> Json:
 
 
 def as_dict(value: Any) -> Json:
+    """Returns the value if it is a dict, and otherwise an empty dict."""
     return value if isinstance(value, dict) else {}
 
 
 def as_list(value: Any) -> list[Any]:
+    """Returns the value if it is a list, and otherwise an empty list."""
     return value if isinstance(value, list) else []
 
 
 def dicts(value: Any) -> list[Json]:
+    """Returns the dicts in a list, or an empty list if the value is not a list."""
     return [each for each in as_list(value) if isinstance(each, dict)]

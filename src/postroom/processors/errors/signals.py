@@ -1,8 +1,8 @@
-"""News about errors, for a chat channel for example. The worker sends this signal, so connect your functions in a
-module ``workers.py``. What they raise is logged, and the mail is sent all the same."""
+"""The signal that announces errors, for example to post them in a chat channel. A worker sends it, so connect
+receivers in a module ``workers.py``. An exception in a receiver is logged, and does not prevent the mail."""
 
 from django.dispatch import Signal
 
 errors_reported = Signal()
-"""``errors``: a list of ``models.ErrorKind``. ``digest``: False if these errors are new or have returned; True for
-known errors that have occurred again, once a day."""
+"""Sent with ``errors``, a list of ``models.ErrorKind``, and ``digest``. ``digest`` is False for errors that are new
+or have returned, and True for the daily list of known errors that have occurred again."""

@@ -1,7 +1,7 @@
-"""Shows the errors of browsers in the code that was written, instead of the code that a bundler has made of it.
+"""Applies source maps to errors from browsers, so that they show the original code instead of the bundler's output.
 
-A built script and its source map have the same id: see ``debug_ids.py``. Sentry's library reports it. So an old
-script in somebody's cache is matched with its own map, and nothing is fetched from an address that a report names."""
+A built script and its source map have the same debug id, which Sentry's SDK reports: see ``debug_ids.py``. So an old
+script in a browser's cache is matched with its own map, and nothing is fetched from a URL in a report."""
 
 import json
 import time
@@ -17,38 +17,38 @@ import msgspec
 
 from .debug_ids import with_debug_id
 from .kinds import kind_of_report
-from .legacy_kinds import released_kind_of_report
+from .legacy_kinds import legacy_kind_of_report
 from .models import SourceMap
 from .queues import Frame, Occurred, Raised
 from .secrets import without_literals
 
-AROUND = 5
-"""Lines of source code that are shown above and below the one that failed."""
-MOST_CHARACTERS = 20_000
-"""Of source code in a report."""
-MOST_SCRIPTS = 10
-"""If an error went through more scripts, the further ones are shown as they were built."""
+CONTEXT_LINES = 5
+"""The number of source lines shown above and below the failing one."""
+MAX_SOURCE_CHARACTERS = 20_000
+"""The maximum amount of original source code in one report."""
+MAX_SCRIPTS = 10
+"""The number of source maps that are loaded for one error. Frames in further scripts stay unmapped."""
 
 
 class Script(msgspec.Struct):
-    """What we store of a source map. It can be searched at once, while parsing a source map takes seconds."""
+    """A source map in its stored form, which can be searched directly. Parsing the original takes seconds."""
 
-    starts: bytes  # numbers of 64 bits: where each piece of the script starts, as line << 32 | column
-    places: bytes  # four numbers of 32 bits for each piece: its source, line, column and name
+    starts: bytes  # 64-bit integers: where each segment of the script starts, as line << 32 | column
+    places: bytes  # four 32-bit integers for each segment: its source, line, column and name
     sources: list[str]
     lines: list[list[str]]  # of each source
     names: list[str]
 
 
 def store(script: Path, source_map: Path) -> None:
-    """Stores the map, and writes its debug id into both files, if they have none yet. Raises ValueError if it is no
-    source map."""
+    """Stores a script's source map in the database, and writes the debug id into both files if they lack it. Raises
+    ValueError if the file is not a source map."""
     content = json.loads(source_map.read_text("utf-8-sig"))
     if not isinstance(content, dict) or not {"mappings", "sections"} & content.keys():
         raise ValueError("it has no mappings")
-    before = script.read_bytes().decode()  # unlike read_text, it keeps the ends of lines
+    before = script.read_bytes().decode()  # unlike read_text, this keeps the line endings
     code, debug_id, has_new_line = with_debug_id(before, content)
-    if has_new_line:  # nothing above it is in the map, because only a line for the shell can be there
+    if has_new_line:  # shift all mappings down: only a shebang, which is unmapped, can precede the new line
         if "mappings" in content:
             content["mappings"] = f";{content['mappings']}"
         for section in content.get("sections", []):
@@ -61,7 +61,8 @@ def store(script: Path, source_map: Path) -> None:
 
 
 def _parse(content: dict[str, Any]) -> Script:
-    import ecma426  # only this command needs it
+    """Converts the JSON of a source map into a ``Script``. Raises ValueError if its mappings are invalid."""
+    import ecma426  # only the command store_source_maps needs it
 
     sources: dict[str, int] = {}
     names: dict[str, int] = {"": 0}
@@ -83,32 +84,36 @@ def _parse(content: dict[str, Any]) -> Script:
 
 
 def with_sources(event: Occurred) -> Occurred:
-    """The event with the places and lines of the original code, as far as its maps are stored."""
+    """Returns the event with its frames mapped to the original code, where source maps are stored. Its kinds are then
+    recomputed, unless it has a custom fingerprint."""
     report = event.report
-    # The function that failed is the last one, and matters most.
-    places = _places([frame for each in reversed(report.exceptions) for frame in reversed(each.frames)])
+    # Innermost frames first, because they matter most and the number of scripts is limited.
+    places = _resolve_positions([frame for each in reversed(report.exceptions) for frame in reversed(each.frames)])
     if not places:
         return event
-    exceptions = _limited([replace(each, frames=_original(each.frames, places)) for each in report.exceptions])
+    exceptions = _limit_source(
+        [replace(each, frames=_original_frames(each.frames, places)) for each in report.exceptions]
+    )
     report = replace(report, exceptions=exceptions)
     if report.has_fingerprint:
         return replace(event, report=report)
     same, masked = kind_of_report(report, mask=False), kind_of_report(report)
-    return replace(event, report=report, kind=released_kind_of_report(report), same=same, masked=masked)
+    return replace(event, report=report, kind=legacy_kind_of_report(report), same=same, masked=masked)
 
 
-Built = tuple[str, int, int]
-"""A place in a built script: its debug id, line and column."""
-Written = tuple[Frame, str]
-"""The same place in the code that was written, and the name of the function that is called there, if known."""
+GeneratedPosition = tuple[str, int, int]
+"""A position in a built script: its debug id, line and column."""
+OriginalPosition = tuple[Frame, str]
+"""A position in the original code, as a frame, and the name of the function that is called there, or ""."""
 
 
-def _places(frames: list[Frame]) -> dict[Built, Written]:
-    """Loads each script only once, because a stranger can name them in any order."""
+def _resolve_positions(frames: list[Frame]) -> dict[GeneratedPosition, OriginalPosition]:
+    """Returns the original position of each frame that a stored source map covers. It loads each map only once,
+    because an untrusted report can alternate between scripts."""
     named = list(dict.fromkeys(frame.debug_id for frame in frames if frame.debug_id))
     stored = set(SourceMap.objects.filter(debug_id__in=named).values_list("debug_id", flat=True))
     places = {}
-    for debug_id in [each for each in named if each in stored][:MOST_SCRIPTS]:
+    for debug_id in [each for each in named if each in stored][:MAX_SCRIPTS]:
         script = _load(debug_id)
         for line, column in {(frame.line, frame.column) for frame in frames if frame.debug_id == debug_id}:
             if place := _look_up(script, line, column):
@@ -118,11 +123,14 @@ def _places(frames: list[Frame]) -> dict[Built, Written]:
 
 @lru_cache(4)
 def _load(debug_id: str) -> Script:
+    """Loads the stored source map with this debug id."""
     packed = SourceMap.objects.values_list("content", flat=True).get(debug_id=debug_id)
     return msgspec.msgpack.decode(zlib.decompress(packed), type=Script)
 
 
-def _look_up(script: Script, line: int, column: int) -> Written | None:
+def _look_up(script: Script, line: int, column: int) -> OriginalPosition | None:
+    """Returns the original position for a line and column of a built script, both counted from 1. Returns None if the
+    position is not mapped."""
     starts = memoryview(script.starts).cast("Q")
     piece = bisect_right(starts, max(line - 1, 0) << 32 | max(column - 1, 0)) - 1
     if piece < 0 or starts[piece] >> 32 != line - 1:
@@ -131,16 +139,18 @@ def _look_up(script: Script, line: int, column: int) -> Written | None:
     file = script.sources[source]
     if not file:
         return None
-    first = max(line - AROUND, 0)
-    around = [without_literals(each) for each in script.lines[source][first : line + AROUND + 1]]
+    first = max(line - CONTEXT_LINES, 0)
+    around = [without_literals(each) for each in script.lines[source][first : line + CONTEXT_LINES + 1]]
     in_app = "node_modules/" not in file
     frame = Frame(file.lstrip("./")[:300], "", line + 1, column + 1, in_app, first + 1, around)
     return frame, script.names[name]
 
 
-def _original(frames: list[Frame], places: dict[Built, Written]) -> list[Frame]:
+def _original_frames(frames: list[Frame], places: dict[GeneratedPosition, OriginalPosition]) -> list[Frame]:
+    """Returns the frames with their original positions, where known. A function's original name is taken from the
+    call in the preceding frame."""
     original = []
-    called = ""  # by the frame before
+    called = ""  # the name of the function that the preceding frame calls
     for frame in frames:
         place, name = places.get((frame.debug_id, frame.line, frame.column), (None, ""))
         if place is not None:
@@ -151,9 +161,10 @@ def _original(frames: list[Frame], places: dict[Built, Written]) -> list[Frame]:
     return original
 
 
-def _limited(exceptions: list[Raised]) -> list[Raised]:
-    """Leaves out source code that would make the report too large."""
-    left = MOST_CHARACTERS
+def _limit_source(exceptions: list[Raised]) -> list[Raised]:
+    """Returns the exceptions without the source code that exceeds ``MAX_SOURCE_CHARACTERS``. The innermost frames of
+    the reported exception have priority."""
+    left = MAX_SOURCE_CHARACTERS
     kept = []
     for exception in reversed(exceptions):
         frames = []

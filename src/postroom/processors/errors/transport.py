@@ -1,4 +1,4 @@
-"""Lets Python programs that know the queues report without HTTP."""
+"""A transport for Sentry's Python SDK that reports errors through the queue instead of HTTP."""
 
 import logging
 from typing import TYPE_CHECKING
@@ -14,7 +14,8 @@ log = logging.getLogger("postroom")
 
 
 class QueueTransport(Transport):
-    """``sentry_sdk.init(transport=QueueTransport())``. It needs no DSN, never waits, and never raises."""
+    """Collects the SDK's errors in this process: ``sentry_sdk.init(transport=QueueTransport())``. It needs no DSN,
+    never blocks, and never raises."""
 
     def capture_envelope(self, envelope: "Envelope") -> None:
         try:

@@ -1,4 +1,4 @@
-"""``path("errors/", include("postroom.processors.errors.urls"))``
+"""The URLs of the errors app: ``path("errors/", include("postroom.processors.errors.urls"))``.
 
 The DSN is then ``https://KEY@example.com/errors/1``, with the setting ERRORS_KEY as the key."""
 

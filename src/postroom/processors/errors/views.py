@@ -1,4 +1,5 @@
-"""The pages. Only staff may see them, unless the setting ERRORS_VISIBLE_TO names a function that decides."""
+"""The pages that show errors. Only staff may see them, unless the setting ERRORS_VISIBLE_TO names a function that
+decides."""
 
 import time
 from urllib.parse import urljoin
@@ -18,21 +19,22 @@ from postroom.processors.pages import local
 from .models import ErrorKind, ErrorSample
 from .queues import Report
 
-ON_A_PAGE = 50
+PAGE_SIZE = 50
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
 def overview(request: HttpRequest) -> HttpResponse:
-    """All errors, the latest first. POST resolves or deletes those that are selected, or all that are listed."""
+    """Lists the open or the resolved errors, latest first. POST resolves, reopens or deletes the selected ones, or
+    all that are listed."""
     resolved, source = "resolved" in request.GET, request.GET.get("from")
     kinds = ErrorKind.objects.filter(resolved__isnull=not resolved)
     if source in ("site", "public"):
         kinds = kinds.filter(public=source == "public")
     if request.method == "POST":
-        _change(_chosen(kinds, request.POST), request.POST)
+        _apply_action(_selected(kinds, request.POST), request.POST)
         return redirect(request.get_full_path())
-    page = Paginator(kinds.order_by("-last_seen", "kind"), ON_A_PAGE).get_page(request.GET.get("page"))
+    page = Paginator(kinds.order_by("-last_seen", "kind"), PAGE_SIZE).get_page(request.GET.get("page"))
     context = {
         "root": request.path,
         "resolved": resolved,
@@ -44,16 +46,19 @@ def overview(request: HttpRequest) -> HttpResponse:
     return render(request, "errors/overview.html", context)
 
 
-def _chosen(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind]:
+def _selected(kinds: QuerySet[ErrorKind], form: QueryDict) -> QuerySet[ErrorKind]:
+    """Returns the errors that a form applies to: the checked ones, or all that last occurred no later than its field
+    ``until``."""
     if "until" not in form:
         return kinds.filter(kind__in=form.getlist("kind"))
     try:
-        return kinds.filter(last_seen__lte=float(str(form["until"])))  # what came later, nobody has seen yet
+        return kinds.filter(last_seen__lte=float(str(form["until"])))  # the user has not seen later ones
     except ValueError:
         raise BadRequest("until must be a time in seconds") from None
 
 
-def _change(kinds: QuerySet[ErrorKind], form: QueryDict) -> None:
+def _apply_action(kinds: QuerySet[ErrorKind], form: QueryDict) -> None:
+    """Deletes, reopens or resolves the errors, depending on the button that submitted the form."""
     if "delete" in form:
         kinds.delete()
     else:
@@ -63,11 +68,11 @@ def _change(kinds: QuerySet[ErrorKind], form: QueryDict) -> None:
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("ERRORS_VISIBLE_TO")
 def error(request: HttpRequest, kind: str) -> HttpResponse:
-    """One error with one of its latest reports. POST resolves or deletes it."""
+    """Shows one error with one of its latest reports. POST resolves, reopens or deletes it."""
     error_kind = get_object_or_404(ErrorKind, kind=kind)
     root = urljoin(request.path, "../")
     if request.method == "POST":
-        _change(ErrorKind.objects.filter(kind=kind), request.POST)
+        _apply_action(ErrorKind.objects.filter(kind=kind), request.POST)
         return redirect(root)
     samples = list(ErrorSample.objects.filter(kind=error_kind).order_by("-pk"))
     wanted = request.GET.get("report")

@@ -1,4 +1,4 @@
-"""Keeps the tables, and sends the news."""
+"""The workers that apply source maps, store errors, and send notifications."""
 
 import logging
 from collections import defaultdict
@@ -14,60 +14,64 @@ from postroom.processors.rows import lock
 from .keep import delete_old
 from .kinds import innermost, kind_of_report
 from .models import ErrorKind, ErrorSample
-from .notifications import plan_mail, send_mails
+from .notifications import schedule_mail, send_mails
 from .queues import About, News, Occurred, Report, browser_errors, error_news, errors
-from .sentry_event import NO_ERRORS
+from .sentry_event import INFO_LEVELS
 from .source_maps import with_sources
 
 log = logging.getLogger("postroom")
 
-MOST_KINDS, MOST_PUBLIC_KINDS = 10_000, 1_000
-"""Of the site's own errors, and of those that came with the public key. If there are more, a tenth is deleted: first
-those that occurred only once, the oldest first."""
-MOST_SAMPLES, MOST_PUBLIC_SAMPLES = 10, 3
-"""Reports of each kind."""
-MOST_PUBLIC_SAMPLES_IN_ALL = 1_000
-"""Such a report has up to 45,000 bytes with the code from source maps. So strangers can store 45 MB."""
-MOST_RELEASES = 20
+MAX_KINDS, MAX_PUBLIC_KINDS = 10_000, 1_000
+"""The number of stored kinds of the site's own errors, and of those sent with the public key: see
+``_evict_kinds``."""
+MAX_SAMPLES, MAX_PUBLIC_SAMPLES = 10, 3
+"""The number of reports kept for each kind of the site's own errors, and of those sent with the public key."""
+MAX_TOTAL_PUBLIC_SAMPLES = 1_000
+"""The total number of reports kept of errors sent with the public key. Each has up to 45,000 bytes, including code
+from source maps, so untrusted clients can store 45 MB."""
+MAX_RELEASES = 20
 
 
 @assign_queue(error_news, once=True, timeout=60)
 def send_news(event: News) -> None:
+    """Sends a notification that has become due."""
     send_mails(event.about)
 
 
 @assign_queue(browser_errors, timeout=60)
 def find_sources(event: Occurred) -> None:
-    """Runs without a transaction, because this can take long, and nobody else could write to SQLite meanwhile."""
+    """Applies source maps to an error, and republishes it to the queue ``errors``. It runs without a transaction,
+    because it can be slow and would block all other writers on SQLite."""
     queue_json_publish(errors, with_sources(event), event_id=current_event().id)
 
 
 @assign_queue(errors, batch_size=100, batch_seconds=0.2, once=True, timeout=60)
 class ErrorWorker(BatchWorker[Occurred]):
-    """once=True counts an event once that arrives twice, and makes each batch a transaction."""
+    """Stores errors and schedules their notifications. With ``once=True``, each batch is a transaction, and an event
+    that is delivered twice is counted once."""
 
     def start(self) -> None:
         self._delete_old = hourly(delete_old)
 
     def consume_batch(self, events: list[Occurred]) -> None:
         self._delete_old()
-        by_kind = _by_kind(events)
-        _make_room(by_kind)
+        by_kind = _group_by_kind(events)
+        _evict_kinds(by_kind)
         kinds = lock(ErrorKind, [_new_kind(kind, same[0]) for kind, same in by_kind.items()])
         for kind in kinds:
-            _count(kind, by_kind[kind.kind])
-            kind.save(update_fields=CHANGED)  # bulk_update takes five times as long
+            _add_occurrences(kind, by_kind[kind.kind])
+            kind.save(update_fields=UPDATED_FIELDS)  # bulk_update takes five times as long
         _add_samples(by_kind)
-        for about in sorted({_about(kind) for kind in kinds}):
-            plan_mail(about)
+        for about in sorted({_mail_category(kind) for kind in kinds}):
+            schedule_mail(about)
 
 
-CHANGED = ("message", "place", "count", "first_seen", "last_seen", "resolved", "news", "told", "releases")
+UPDATED_FIELDS = ("message", "place", "count", "first_seen", "last_seen", "resolved", "news", "told", "releases")
 
 
-def _by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
-    """Returns the events by the key of the ErrorKind in which they are counted. An error that an earlier release has
-    stored goes on under that release's key."""
+def _group_by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
+    """Returns the events grouped by the key of the ErrorKind that counts them. An error that release 9828227 or
+    ad953c2 has stored keeps that release's key."""
     keys = [
         [_key(event, kind or event.kind) for kind in (event.masked or event.same, event.same, event.kind)]
         for event in events
@@ -75,57 +79,65 @@ def _by_kind(events: list[Occurred]) -> dict[str, list[Occurred]]:
     changed = {key for each in keys if len(set(each)) > 1 for key in each}
     stored = set(ErrorKind.objects.filter(kind__in=changed).values_list("kind", flat=True))
     by_kind: defaultdict[str, list[Occurred]] = defaultdict(list)
-    for event, (key, second, first) in zip(events, keys, strict=True):
-        if key not in stored and second in stored:
-            key = second
-        elif key not in stored and first in stored and _is_latest(first, event):
-            key = first
+    for event, (key, key_ad953c2, key_9828227) in zip(events, keys, strict=True):
+        if key not in stored and key_ad953c2 in stored:
+            key = key_ad953c2
+        elif key not in stored and key_9828227 in stored and _matches_latest_sample(key_9828227, event):
+            key = key_9828227
         by_kind[key].append(event)
     return by_kind
 
 
 def _key(event: Occurred, kind: str) -> str:
-    """A stranger cannot change the site's own errors, because theirs have other keys."""
+    """Returns the primary key for a kind. Errors sent with the public key get a prefix, so that forged ones cannot
+    alter the site's own."""
     return f"p{kind[:31]}" if event.public else kind
 
 
-def _is_latest(kind: str, event: Occurred) -> bool:
-    """Whether this error goes on in a kind that the first release has stored. It may have stored several different
-    errors as one; then only the latest of them goes on there."""
+def _matches_latest_sample(kind: str, event: Occurred) -> bool:
+    """Returns whether an error belongs to a kind that release 9828227 has stored.
+
+    That release may have grouped different errors as one, so the error must match the kind's latest sample. An error
+    without an exception, or a kind without samples, always matches."""
     report = event.report
     sample = ErrorSample.objects.filter(kind=kind).order_by("-pk").first() if report.exceptions else None
     if sample is None:
         return True
     latest = msgspec.json.decode(sample.report, type=Report)
-    return kind_of_report(latest) == kind_of_report(report) or _functions(latest) == _functions(report)
+    return kind_of_report(latest) == kind_of_report(report) or _call_stacks(latest) == _call_stacks(report)
 
 
-def _functions(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
-    """All that were running."""
+def _call_stacks(report: Report) -> list[tuple[str, list[tuple[str, str]]]]:
+    """Returns the type of each exception in a report, with the file and function of each of its frames."""
     return [(each.type, [(frame.file, frame.function) for frame in each.frames]) for each in report.exceptions]
 
 
-def _make_room(by_kind: dict[str, list[Occurred]]) -> None:
+def _evict_kinds(by_kind: dict[str, list[Occurred]]) -> None:
+    """Deletes stored kinds if the batch's new ones would exceed a limit. It deletes a tenth of the limit or more,
+    starting with the oldest of those that occurred only once."""
     known = set(ErrorKind.objects.filter(kind__in=by_kind).values_list("kind", flat=True))
-    for public, most in ((False, MOST_KINDS), (True, MOST_PUBLIC_KINDS)):
+    for public, limit in ((False, MAX_KINDS), (True, MAX_PUBLIC_KINDS)):
         new = sum(events[0].public == public for kind, events in by_kind.items() if kind not in known)
         stored = ErrorKind.objects.filter(public=public)
-        if new and stored.count() + new > most:
+        if new and stored.count() + new > limit:
             once_first = stored.exclude(kind__in=known).order_by(GreaterThan(F("count"), 1), "last_seen")
-            old = list(once_first.values_list("kind", flat=True)[: max(new, most // 10)])
+            old = list(once_first.values_list("kind", flat=True)[: max(new, limit // 10)])
             ErrorKind.objects.filter(kind__in=old).delete()
-            log.warning("%d kinds of errors were deleted, because there are more than %d", len(old), most)
+            log.warning("%d kinds of errors were deleted, because there are more than %d", len(old), limit)
 
 
 def _new_kind(kind: str, event: Occurred) -> ErrorKind:
+    """Returns an unsaved ErrorKind for the first occurrence of an error."""
     report = event.report
     title = report.exceptions[-1].type if report.exceptions else report.message.partition("\n")[0][:200]
     return ErrorKind(kind=kind, title=title, first_seen=report.at, last_seen=report.at, public=event.public)
 
 
-def _count(kind: ErrorKind, events: list[Occurred]) -> None:
+def _add_occurrences(kind: ErrorKind, events: list[Occurred]) -> None:
+    """Updates a kind's counts, times, message and releases from the events, without saving it. Marks it for a
+    notification if it is new or has returned, unless it is only informational."""
     latest = max(events, key=lambda event: event.last)
-    if latest.report.level in NO_ERRORS:
+    if latest.report.level in INFO_LEVELS:
         kind.told = kind.count + sum(event.count for event in events)  # so it is never in a mail
     elif kind.count == 0:
         kind.news = "new"
@@ -139,16 +151,18 @@ def _count(kind: ErrorKind, events: list[Occurred]) -> None:
         count, last = kind.releases.get(event.report.release, (0, 0.0))
         kind.releases[event.report.release] = [count + event.count, max(last, event.last)]
     newest = sorted(kind.releases.items(), key=lambda release: release[1][1], reverse=True)
-    kind.releases = dict(newest[:MOST_RELEASES])
+    kind.releases = dict(newest[:MAX_RELEASES])
 
 
-def _about(kind: ErrorKind) -> About:
+def _mail_category(kind: ErrorKind) -> About:
+    """Returns the category of the mail that will mention this kind."""
     if not kind.news:
         return "digest"
     return "public" if kind.public else "site"
 
 
 def _add_samples(by_kind: dict[str, list[Occurred]]) -> None:
+    """Stores one report for each kind in the batch, and deletes the oldest samples beyond the limits."""
     samples = []
     for kind, events in by_kind.items():
         report = events[-1].report  # one of a batch is enough
@@ -160,17 +174,19 @@ def _add_samples(by_kind: dict[str, list[Occurred]]) -> None:
         stored[kind].append(pk)
     old = []
     for kind, newest in stored.items():
-        old += newest[MOST_PUBLIC_SAMPLES if by_kind[kind][0].public else MOST_SAMPLES :]
+        old += newest[MAX_PUBLIC_SAMPLES if by_kind[kind][0].public else MAX_SAMPLES :]
     if any(events[0].public for events in by_kind.values()):
         public = ErrorSample.objects.filter(kind__public=True).order_by("-pk")
-        old += public.values_list("pk", flat=True)[MOST_PUBLIC_SAMPLES_IN_ALL:]
+        old += public.values_list("pk", flat=True)[MAX_TOTAL_PUBLIC_SAMPLES:]
     if old:
         ErrorSample.objects.filter(pk__in=old).delete()
 
 
 def _message(report: Report) -> str:
+    """Returns the message to show for a report: that of its exception, followed by the root cause if there is one.
+    Without an exception, returns the level if it is informational, and otherwise ""."""
     if not report.exceptions:
-        return report.level if report.level in NO_ERRORS else ""
+        return report.level if report.level in INFO_LEVELS else ""
     first, last = report.exceptions[0], report.exceptions[-1]
     if first is last:
         return last.message
@@ -178,6 +194,7 @@ def _message(report: Report) -> str:
 
 
 def _place(report: Report) -> str:
+    """Returns where an error occurred: its route or task, or else its file and function, or else its URL."""
     frames = report.exceptions[-1].frames if report.exceptions else []
     frame = innermost(frames, lambda frame: frame.in_app)
     if report.place or frame is None:

@@ -1,7 +1,6 @@
 """Renders Markdown from messages: as HTML for pages and mails, and as plain text for notifications.
 
-It is safe for text from strangers: no HTML, script or unwanted image gets through, and no text takes long.
-"""
+It is safe for untrusted text: no HTML, script or unwanted image gets through, and no input is slow to render."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,41 +11,44 @@ from django.utils.safestring import SafeString
 
 from postroom.processors.markdown.links import Links as Links
 
-LONGEST, LARGEST = 10_000, 250_000
-"""Characters of a text and of its HTML. If one has more, it is shown as it was written, without any formatting. A few
-lines can become megabytes: they define a long link once and use it thousands of times."""
+MAX_TEXT_LENGTH, MAX_HTML_LENGTH = 10_000, 250_000
+"""The maximum length of a text and of its HTML. If either is exceeded, the text is shown without formatting. A few
+lines can expand to megabytes, by defining a long link once and using it thousands of times."""
 
 
-def _none(names: set[str]) -> Mapping[str, str]:
+def _no_links(names: set[str]) -> Mapping[str, str]:
+    """Resolves no names. It is the default for ``people`` and ``channels``."""
     return {}
 
 
 @dataclass(frozen=True)
 class Rendered:
+    """The result of ``render``: a message as HTML and as plain text, and the names that it mentions."""
+
     html: SafeString
     text: str  # without formatting
     mentions: list[str]  # who is mentioned, as written and without @, each once
 
 
-def render(text: str, *, people: Links = _none, channels: Links = _none, images: bool = False) -> Rendered:
-    """Renders a text.
+def render(text: str, *, people: Links = _no_links, channels: Links = _no_links, images: bool = False) -> Rendered:
+    """Renders Markdown as HTML and as plain text, and finds its mentions.
 
-    :param people: who may be mentioned as ``@name``; called at most once, with all the names in the text
-    :param channels: the same for ``#name``
+    :param people: resolves ``@name`` mentions to links; called at most once, with all the names in the text
+    :param channels: resolves ``#name`` in the same way
     :param images: show images, which tell their servers who reads the text and when. Otherwise they become links
     """
-    text = text.encode(errors="replace").decode()  # JSON can contain half a character, which no page can
-    if len(text) <= LONGEST:
+    text = text.encode(errors="replace").decode()  # JSON can contain lone surrogates, which UTF-8 cannot encode
+    if len(text) <= MAX_TEXT_LENGTH:
         # Most processes that import this module render nothing, and the parser takes longer to import than to run.
         try:
             from postroom.processors.markdown.parser import parse
-            from postroom.processors.markdown.plain import plain
+            from postroom.processors.markdown.plain import plain_text
         except ModuleNotFoundError as error:
             raise ImproperlyConfigured(
                 f"Markdown needs further packages: pip install 'postroom[markdown]' ({error})"
             ) from None
 
         tokens, html, mentions = parse(text, people, channels, images)
-        if len(html) <= LARGEST:
-            return Rendered(SafeString(html), plain(tokens), mentions)
+        if len(html) <= MAX_HTML_LENGTH:
+            return Rendered(SafeString(html), plain_text(tokens), mentions)
     return Rendered(SafeString(linebreaks(text, autoescape=True)), text, [])

@@ -14,7 +14,8 @@ class MarkdownConfig(config.ProcessorConfig):
 
 @checks.register
 def check_libraries(app_configs: Any = None, **kwargs: Any) -> list[checks.CheckMessage]:
-    """Whether messages can be rendered. Most processes find that out with the first message only."""
+    """Warns if a package that rendering needs is missing. Otherwise a process would fail only at its first
+    message."""
     missing = [name for name in ("emoji", "markdown_it", "pygments") if find_spec(name) is None]
     if not missing:
         return []

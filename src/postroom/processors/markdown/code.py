@@ -1,4 +1,4 @@
-"""Colours code: each part gets one of the six classes that markdown.css knows."""
+"""Syntax highlighting for code blocks, with the six CSS classes that markdown.css defines."""
 
 from collections.abc import Iterator
 from functools import cache
@@ -14,10 +14,12 @@ LANGUAGES = frozenset({
     "kotlin", "php", "py", "python", "rb", "ruby", "rust", "sh", "sql", "toml", "ts", "typescript", "xml", "yaml",
     "yml",
 })  # fmt: skip
-"""Pygments knows hundreds more. Each of these has been tried with texts that are made to take long."""
+"""The languages that are highlighted. Pygments knows hundreds more, but only these have been tested with input that
+is designed to be slow."""
 
-A_CHARACTER = 30e-6
-"""Seconds of computing time. Pygments needs a tenth for usual code, but 7 s for 10,000 empty lines of C."""
+SECONDS_PER_CHARACTER = 30e-6
+"""The CPU time that highlighting may take. Pygments needs a tenth of it for ordinary code, but 7 s for 10,000 empty
+lines of C."""
 
 _CLASSES = (
     (Comment, "comment"),
@@ -34,26 +36,29 @@ _CLASSES = (
 
 
 def highlight(code: str, language: str, _: str) -> str:
-    """HTML, or "" if the language is unknown. If it takes too long, the rest of the code has no colours."""
+    """Returns the code as highlighted HTML, or "" if the language is not supported. If highlighting takes too long,
+    the rest of the code stays plain."""
     if language.lower() not in LANGUAGES:
         return ""
     html = []
-    for name, run in groupby(_parts(code, language), key=lambda part: part[0]):
+    for name, run in groupby(_tokenize(code, language), key=lambda part: part[0]):
         text = escapeHtml("".join(text for _, text in run))
         html.append(f'<span class="{name}">{text}</span>' if name else text)
     return "".join(html)
 
 
-def _parts(code: str, language: str) -> Iterator[tuple[str, str]]:
+def _tokenize(code: str, language: str) -> Iterator[tuple[str, str]]:
+    """Yields the code as (CSS class, text) pairs. When the time limit is reached, yields the rest without a class."""
     lexer = get_lexer_by_name(language)
-    end = thread_time() + 0.01 + len(code) * A_CHARACTER
+    end = thread_time() + 0.01 + len(code) * SECONDS_PER_CHARACTER
     for start, kind, text in lexer.get_tokens_unprocessed(code):
-        yield _class(kind), text
+        yield _css_class(kind), text
         if thread_time() > end:
             yield "", code[start + len(text) :]
             return
 
 
 @cache
-def _class(kind: _TokenType) -> str:
+def _css_class(kind: _TokenType) -> str:
+    """Returns the CSS class for a Pygments token type, or "" if it has none."""
     return next((name for group, name in _CLASSES if kind in group), "")

@@ -13,10 +13,11 @@ _CONTEXT = 40
 
 def with_emoji(text: str) -> str:
     """Returns the text with an emoji for each known code. Times, addresses and names in code stay as they are."""
-    return re.sub(r"\S+", lambda word: _in_word(word[0]), text) if ":" in text else text
+    return re.sub(r"\S+", lambda word: _replace_in_word(word[0]), text) if ":" in text else text
 
 
-def _in_word(word: str) -> str:
+def _replace_in_word(word: str) -> str:
+    """Replaces the emoji codes in a text without whitespace, except those that are part of a technical notation."""
     runs: list[tuple[int, int]] = []  # of codes that touch each other
     for found in _CANDIDATE.finditer(word):
         start, end = found.span(1)
@@ -35,7 +36,8 @@ def _in_word(word: str) -> str:
 
 
 def _is_technical(before: str, name: str, after: str) -> bool:
-    """Returns whether the colons around a name separate the fields of something else."""
+    """Returns whether the colons around a name are separators, as in a URL, a time or ``std::thread::spawn``, and not
+    those of an emoji code."""
     if "://" in before or (name.isdigit() and re.search(r"\d$|\w[./]\w", before)):  # app.py:100: error
         return True
     if not before or not after or "::" in name:

@@ -1,4 +1,5 @@
-"""Where messages differ from CommonMark's inline signs: those of faces, paths, products and code format nothing."""
+"""Inline rules that adapt CommonMark to chat messages: the punctuation in emoticons, paths, arithmetic and code is
+not treated as markup."""
 
 import builtins
 import re
@@ -6,10 +7,10 @@ import re
 from markdown_it import MarkdownIt
 from markdown_it.rules_inline import StateInline, emphasis, escape, newline
 
-_SPECIAL = {name.strip("_") for each in vars(builtins).values() for name in dir(each) if name.startswith("__")}
-"""Python's names with two underscores on each side."""
+_DUNDER_NAMES = {name.strip("_") for each in vars(builtins).values() for name in dir(each) if name.startswith("__")}
+"""The names of Python's special attributes, such as ``init`` for ``__init__``."""
 
-_OWN = re.compile(
+_LITERAL = re.compile(
     rf"""
     (?<=\d)\*{{1,2}}(?=\w) | (?<=\w)\*{{1,2}}(?=\d)                         # 5*2
     | \*\.(?=\w|\*(?!\w))                                                   # *.txt
@@ -17,7 +18,7 @@ _OWN = re.compile(
     | (?<=/)\*{{1,2}}(?=[/\s]|$) | (?<!\S)\*{{1,2}}(?=/)                    # src/**/tests/*
     | (?<!\S)\*[!-)+-/:-@\[-`{{-~]{{1,3}}\*(?!\S)                           # *_*
     | (?<=(?<![^\s(])[^\w\s])_{{1,3}}(?=[^\w\s](?!\w))                      # ^_^
-    | __(?:{"|".join(sorted(_SPECIAL))})__                                  # __init__, but not __important__
+    | __(?:{"|".join(sorted(_DUNDER_NAMES))})__                                  # __init__, but not __important__
     | __(?:all|file|main|path|pycache|version|CLASS|DIR|FILE|FUNCTION|LINE|METHOD)__
     | __[A-Za-z]+(?:_|(?<=[a-z])[A-Z])\w{{0,40}}?__(?!\w)                   # __version_info__
     | (?<=[\w./\\])__[a-z]{{1,40}}__ | __[a-z]{{1,40}}__(?=\.\w|[(\[/\\])
@@ -27,22 +28,25 @@ _OWN = re.compile(
     """,
     re.VERBOSE,
 )
+"""Matches text in which ``*``, ``_`` or brackets are literal, and not markup."""
 _ESCAPE = re.compile(r"(?<!\S)\\([*_~`[])|(?<!\S)\\[@#:](?=\w)|^\\[-+#>|<]", re.MULTILINE)
 _OPENING, _CLOSING, _ENDING = frozenset("([{"), frozenset(")]}"), frozenset(")]},;:!?")
-_ESCAPED_NUMBER = re.compile(r"(?:^|\n)\d{1,9}\Z")  # 1986\. is no item of a list
+_ESCAPED_NUMBER = re.compile(r"(?:^|\n)\d{1,9}\Z")  # 1986\. is not a list item
 
 
-def change_signs(markdown: MarkdownIt) -> None:
+def install_inline_rules(markdown: MarkdownIt) -> None:
+    """Replaces the parser's inline rules with those of this module, and disables HTML entities."""
     rules = markdown.inline.ruler
     rules.at("escape", _escape)
     rules.at("emphasis", _emphasis)
     rules.at("newline", _newline)
-    rules.before("emphasis", "own", _own)
-    markdown.disable("entity")  # who writes &nbsp; writes about it
+    rules.before("emphasis", "literal", _literal)
+    markdown.disable("entity")  # somebody who types &nbsp; wants it to be shown
 
 
-def _own(state: StateInline, silent: bool) -> bool:
-    found = _OWN.match(state.src, state.pos, state.posMax)
+def _literal(state: StateInline, silent: bool) -> bool:
+    """Consumes text that matches ``_LITERAL`` as plain text, so that it starts no emphasis or link."""
+    found = _LITERAL.match(state.src, state.pos, state.posMax)
     if found is None:
         return False
     if not silent:
@@ -52,12 +56,14 @@ def _own(state: StateInline, silent: bool) -> bool:
 
 
 def _escape(state: StateInline, silent: bool) -> bool:
-    r"""The backslash of ``\*no emphasis\*`` is not shown. Those of ``C:\_old``, ``^\d+\.`` and ``¯\_(ツ)_/¯`` are."""
+    r"""Parses a backslash, and treats it as an escape only where it appears to be meant as one.
+
+    The backslashes of ``\*no emphasis\*`` are hidden. Those of ``C:\_old``, ``^\d+\.`` and ``¯\_(ツ)_/¯`` stay."""
     start = state.pos
     sign = state.src[start + 1 : min(start + 2, state.posMax)]
     if state.src[start] != "\\" or not sign or sign.isalnum() or sign.isspace():
         return False
-    escaped: set[str] = state.env.setdefault("escaped", set())  # what begins with one ends with one
+    escaped: set[str] = state.env.setdefault("escaped", set())  # closing markers whose opening one was escaped
     found = _ESCAPE.match(state.src, start)
     end = {"[": "]"}.get(sign, sign)
     if found and (not found[1] or state.src.find(end, start + 2) > 0):
@@ -71,8 +77,10 @@ def _escape(state: StateInline, silent: bool) -> bool:
 
 
 def _emphasis(state: StateInline, silent: bool) -> bool:
-    """Nothing begins behind a closing bracket, as in ``[a-z]*``, or ends behind an opening one. Chinese, Japanese and
-    Korean have no spaces around ``**「…」**``."""
+    """Parses emphasis delimiters. Emphasis cannot open after a closing bracket, as in ``[a-z]*``, or close after an
+    opening one.
+
+    Asterisks next to Chinese, Japanese or Korean text need no spaces around them, as in ``**「…」**``."""
     start, count = state.pos, len(state.delimiters)
     if not emphasis.tokenize(state, silent):
         return False
@@ -81,13 +89,13 @@ def _emphasis(state: StateInline, silent: bool) -> bool:
         delimiter.open &= before not in _CLOSING and after not in _ENDING
         delimiter.close &= before not in _OPENING
         if state.src[start] == "*":
-            delimiter.open |= _is_wide(before) and after.strip() != ""
-            delimiter.close |= _is_wide(after) and before.strip() != ""
+            delimiter.open |= _is_cjk(before) and after.strip() != ""
+            delimiter.close |= _is_cjk(after) and before.strip() != ""
     return True
 
 
 def _newline(state: StateInline, silent: bool) -> bool:
-    """Keeps the margin of the next line, because people paste code."""
+    """Parses a line break, and keeps the next line's indentation, because people paste code."""
     start = state.pos + 1
     if not newline(state, silent):
         return False
@@ -96,5 +104,6 @@ def _newline(state: StateInline, silent: bool) -> bool:
     return True
 
 
-def _is_wide(character: str) -> bool:
+def _is_cjk(character: str) -> bool:
+    """Returns whether a character is in the Unicode range of Chinese, Japanese and Korean."""
     return "\u2e80" <= character <= "\uffef"

@@ -5,14 +5,16 @@ from collections.abc import Iterable
 from markdown_it.token import Token
 
 
-def plain(tokens: Iterable[Token]) -> str:
-    """Keeps lists, quotes and code as they are, and writes a link's address behind its text."""
+def plain_text(tokens: Iterable[Token]) -> str:
+    """Returns parsed Markdown as plain text. Lists, quotes and code keep their layout, and a link's URL follows its
+    text in parentheses."""
     lines: list[str] = []
-    margins: list[list[str]] = []  # of quotes and items: before the next line, and, if that is the first, the others
+    margins: list[list[str]] = []  # per open quote or item: [first line's prefix, until it is used; later prefix]
     cells: list[str] | None = None
-    gap = False  # before the next block
+    gap = False  # whether an empty line precedes the next block
 
     def add(text: str) -> None:
+        """Appends the lines of a block, each with the prefixes of the enclosing quotes and list items."""
         nonlocal gap
         if gap and lines:
             lines.append("".join(margin[0] for margin in margins if len(margin) == 1))
@@ -36,9 +38,9 @@ def plain(tokens: Iterable[Token]) -> str:
                 add(" | ".join(cells or ()))
                 cells = None
             case "inline" if cells is not None:
-                cells.append(_inline(token.children or ()))
+                cells.append(_inline_text(token.children or ()))
             case "inline":
-                add(_inline(token.children or ()))
+                add(_inline_text(token.children or ()))
             case "fence" | "code_block":
                 add(token.content.rstrip("\n"))
                 gap = True
@@ -54,7 +56,8 @@ def plain(tokens: Iterable[Token]) -> str:
     return "\n".join(line.rstrip() for line in lines)
 
 
-def _inline(children: Iterable[Token]) -> str:
+def _inline_text(children: Iterable[Token]) -> str:
+    """Returns inline tokens as plain text. Emphasis markers are dropped, except inside a word."""
     tokens = list(children)
     parts: list[str] = []
     address, begun = "", 0
@@ -77,11 +80,11 @@ def _inline(children: Iterable[Token]) -> str:
                 neighbours = (parts[begin - 1][-1:] if begin else "") + (
                     tokens[index + 1].content[:1] if index + 1 < len(tokens) else ""
                 )
-                # Inside a word the signs may be its own, as in a*b*c. Chinese has no spaces between words.
+                # Inside a word the markers may be literal, as in a*b*c. Chinese has no spaces between words.
                 parts[begin] = token.markup if any(each.isalnum() and each < "\u2e80" for each in neighbours) else ""
                 parts.append(parts[begin])
             case "s_open" | "s_close":
-                parts.append(token.markup)  # without it, the text would say the opposite
+                parts.append(token.markup)  # without the marker, struck-out text would read as valid
             case "image":
                 parts.append("".join(child.content for child in token.children or ()))
             case _:

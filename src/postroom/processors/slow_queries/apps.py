@@ -11,14 +11,15 @@ class SlowQueriesConfig(config.ProcessorConfig):
     verbose_name = "Slow queries"
 
     def ready(self) -> None:
-        """From now on, each new connection measures its queries."""
+        """Arranges for each new database connection to time its queries."""
         super().ready()
-        connection_created.connect(_measure, dispatch_uid=self.name)
+        connection_created.connect(_install_wrapper, dispatch_uid=self.name)
 
 
-def _measure(connection: Any, **more: Any) -> None:
+def _install_wrapper(connection: Any, **more: Any) -> None:
+    """Adds ``measure`` to a new connection's execute wrappers, unless it is there already."""
     from .measure import measure
 
     if measure not in connection.execute_wrappers:
-        # First: the connection may open inside ``with connection.execute_wrapper(…)``, which removes the last one.
+        # Prepend: the connection may open inside ``with connection.execute_wrapper(…)``, which pops the last one.
         connection.execute_wrappers.insert(0, measure)

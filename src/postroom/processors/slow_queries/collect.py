@@ -14,13 +14,15 @@ from .shape import shape_of
 
 log = logging.getLogger("postroom")
 
-MOST_WAITING = 2000
-"""Queries. If more wait, because the broker is away or everything is slow, the further ones are only counted."""
-MOST_IN_EVENT = 100
+MAX_BUFFERED = 2000
+"""The number of queries that are buffered while the broker is unavailable or everything is slow. Further ones are
+only counted."""
+MAX_PER_EVENT = 100
 
 
 class Measured(Struct, gc=False):
-    """A query as ``queues.Slow`` has it, but with its values. If a request repeats it, ``sql`` is the first one."""
+    """A timed query whose SQL still contains its values, unlike that of ``queues.Slow``. For a query that a request
+    repeats, ``sql`` is the first occurrence."""
 
     sql: str
     vendor: str
@@ -31,30 +33,32 @@ class Measured(Struct, gc=False):
 
 
 class _Collector(BackgroundPublisher[list[Slow]]):
+    """Buffers slow queries, and publishes them with their values removed."""
+
     what, period, queue = "slow queries", 5.0, slow_queries
 
     def reset(self) -> None:
         super().reset()
         self._waiting: deque[tuple[Measured, str, str]] = deque()
         self._lost = 0
-        self._counting = threading.RLock()  # a signal handler may make a slow query while its thread has the lock
+        self._lock = threading.RLock()  # a signal handler may make a slow query while its thread has the lock
 
     def add(self, queries: Iterable[Measured], page: str, user: str) -> None:
-        """Adds queries of one request, or of a worker."""
+        """Buffers queries, with the page and user that made them. Those that do not fit are counted as lost."""
         for query in queries:
-            if len(self._waiting) < MOST_WAITING:
+            if len(self._waiting) < MAX_BUFFERED:
                 self._waiting.append((query, page, user))
             else:
                 self.add_lost(1)
         self.start()
 
     def add_lost(self, number: int) -> None:
-        """Adds queries of which only their number is known."""
-        with self._counting:
+        """Counts ``number`` queries that were dropped. The total is logged at the next publish."""
+        with self._lock:
             self._lost += number
 
     def take(self) -> list[list[Slow]]:
-        with self._counting:
+        with self._lock:
             lost, self._lost = self._lost, 0
         if lost:
             log.warning("%d slow queries are not shown: there were too many at the same time", lost)
@@ -63,7 +67,7 @@ class _Collector(BackgroundPublisher[list[Slow]]):
             Slow(shape_of(query.sql, query.vendor), query.times, query.seconds, query.at, page, user, query.line)
             for query, page, user in waiting
         ]
-        return [slow[at : at + MOST_IN_EVENT] for at in range(0, len(slow), MOST_IN_EVENT)]
+        return [slow[at : at + MAX_PER_EVENT] for at in range(0, len(slow), MAX_PER_EVENT)]
 
 
 _collector = _Collector()

@@ -1,26 +1,26 @@
-"""How long many queries took, in few numbers: each duration is rounded to a step, and each step is counted.
+"""A histogram of query durations with logarithmic buckets.
 
-A step is 5 % longer than the one before it, so a percentile is wrong by 2.5 % at most, and a million queries need no
-more than a few hundred numbers."""
+Each bucket is 5 % longer than the one before it, so a percentile is off by 2.5 % at most, and a million queries need
+only a few hundred counters."""
 
 import math
 from collections.abc import Mapping
 
-STEP = 1.05
-SHORTEST = 1e-6
+BUCKET_RATIO = 1.05
+MIN_SECONDS = 1e-6
 
 
-def step_of(seconds: float) -> str:
-    """The step of a duration, as text, because it is a key in JSON."""
-    return str(round(math.log(max(seconds, SHORTEST), STEP)))
+def bucket_of(seconds: float) -> str:
+    """Returns the number of a duration's bucket. It is a string, because it is used as a key in JSON."""
+    return str(round(math.log(max(seconds, MIN_SECONDS), BUCKET_RATIO)))
 
 
 def percentile(counts: Mapping[str, int], percent: float) -> float:
-    """So many percent of the durations are not longer than this, in seconds. ``counts``: by step; not empty."""
+    """Returns a percentile of the durations, in seconds. ``counts`` maps buckets to counts, and must not be empty."""
     left = sum(counts.values()) * percent / 100
-    steps = sorted(counts, key=int)
-    for step in steps:
-        left -= counts[step]
+    buckets = sorted(counts, key=int)
+    for bucket in buckets:
+        left -= counts[bucket]
         if left <= 0:
             break
-    return STEP ** int(step)
+    return BUCKET_RATIO ** int(bucket)

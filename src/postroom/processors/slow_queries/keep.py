@@ -1,4 +1,4 @@
-"""How long slow queries are kept, and forgetting a user."""
+"""Data retention for slow queries: deletes old rows, and erases a user's data."""
 
 import time
 from typing import Any
@@ -7,19 +7,19 @@ from postroom.processors.users import id_of
 
 from .models import SlowQuery
 
-KEPT = 30 * 86400.0
-MOST_KINDS = 10_000
+RETENTION_SECONDS = 30 * 86400.0
+MAX_KINDS = 10_000
 
 
 def forget(user: Any) -> None:
-    """Removes the user's id. What the queries cost stays, because it names nobody."""
+    """Removes the user's id from the stored queries. Their statistics stay, because they are anonymous."""
     SlowQuery.objects.filter(user=id_of(user)).update(user="")
 
 
 def delete_old() -> None:
     """Deletes queries that have not been slow for 30 days, and the oldest if there are more than 10,000. The worker
     calls it each hour."""
-    SlowQuery.objects.filter(last_seen__lt=time.time() - KEPT).delete()
+    SlowQuery.objects.filter(last_seen__lt=time.time() - RETENTION_SECONDS).delete()
     newest = SlowQuery.objects.order_by("-last_seen").values_list("last_seen", flat=True)
-    if too_old := newest[MOST_KINDS : MOST_KINDS + 1]:
+    if too_old := newest[MAX_KINDS : MAX_KINDS + 1]:
         SlowQuery.objects.filter(last_seen__lte=too_old[0]).delete()

@@ -21,38 +21,41 @@ from .shape import shape_of
 
 log = logging.getLogger("postroom")
 
-LIMIT = float(getattr(settings, "SLOW_QUERIES_OVER", 0.1))
-REPEATS = 10
-"""A query that a request makes so many times is reported, however fast it is."""
-LONGEST = 10_000
-"""Characters of a query that are kept. What follows is not looked at."""
-MOST = 1000
-"""Different queries of a request that are counted, and slow ones that are kept until its end."""
+SLOW_THRESHOLD = float(getattr(settings, "SLOW_QUERIES_OVER", 0.1))
+REPEAT_THRESHOLD = 10
+"""The number of times that a request must make a query for it to be reported, however fast it is."""
+MAX_SQL_LENGTH = 10_000
+"""The number of characters of a query that are kept. The rest is ignored."""
+MAX_PER_REQUEST = 1000
+"""The limit for each request on the distinct queries that are counted, and on the slow ones that are kept."""
 
 
-class Queries:
-    """Those of a request."""
+class RequestQueries:
+    """Tracks the queries of one request, to find those that are slow or repeated."""
 
     __slots__ = ("first", "runs", "shapes", "slow")
 
     def __init__(self) -> None:
-        self.first: list[tuple[str, float, str]] = []  # with their seconds and vendors
-        self.runs: dict[str, Measured] = {}  # by their SQL, because finding the shape of each query would be slow
+        self.first: list[tuple[str, float, str]] = []  # the first queries, as (sql, seconds, vendor)
+        self.runs: dict[str, Measured] = {}  # counters by SQL, because computing each query's shape would be slow
         self.shapes: dict[str, Measured] = {}
         self.slow: list[Measured] = []
 
     def count(self, sql: str, seconds: float, context: dict[str, Any]) -> None:
-        """The request has made this query once more."""
+        """Counts one execution of a query. When the count reaches ``REPEAT_THRESHOLD``, records the calling line."""
         run = self.runs.get(sql) or self._new_run(sql, seconds, context["connection"].vendor)
         if run is not None:
             run.times += 1
             run.seconds += seconds
-            if run.times == REPEATS:
-                run.line = _line()
+            if run.times == REPEAT_THRESHOLD:
+                run.line = _calling_line()
 
     def _new_run(self, sql: str, seconds: float, vendor: str) -> Measured | None:
-        """None for the first queries of a request: if it makes no more, none is repeated, whatever their shapes."""
-        if len(self.first) < REPEATS - 1:
+        """Returns the counter for SQL that is not in ``runs`` yet, or None if the query is not counted now.
+
+        A request's first queries are only put aside, and counted when more follow. So a request with too few queries
+        to reach ``REPEAT_THRESHOLD`` computes no shapes."""
+        if len(self.first) < REPEAT_THRESHOLD - 1:
             self.first.append((sql, seconds, vendor))
             return None
         if not self.shapes:
@@ -63,70 +66,74 @@ class Queries:
         return self._run_of_shape(sql, vendor)
 
     def _run_of_shape(self, sql: str, vendor: str) -> Measured | None:
-        """None if the request makes too many different queries."""
+        """Returns the counter for the query's shape, and creates it if needed. Returns None if the request has too
+        many distinct shapes."""
         shape = shape_of(sql, vendor).lower()
         if shape not in self.shapes:
-            if len(self.shapes) == MOST:
+            if len(self.shapes) == MAX_PER_REQUEST:
                 return None
             self.shapes[shape] = Measured(sql, vendor)
-        if len(self.runs) < MOST:
+        if len(self.runs) < MAX_PER_REQUEST:
             self.runs[sql] = self.shapes[shape]
         return self.shapes[shape]
 
     def slow_or_repeated(self) -> list[Measured]:
-        repeated = [run for run in self.shapes.values() if run.times >= REPEATS]
+        """Returns the request's slow queries, followed by those that reached ``REPEAT_THRESHOLD``."""
+        repeated = [run for run in self.shapes.values() if run.times >= REPEAT_THRESHOLD]
         for run in repeated:
             run.at = time.time()
         return self.slow + repeated
 
 
-of_request: ContextVar[Queries | None] = ContextVar("postroom_queries_of_request", default=None)
+request_queries: ContextVar[RequestQueries | None] = ContextVar("postroom_queries_of_request", default=None)
 
 
 def measure(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    """Django calls this instead of ``execute``. The query never fails because of it."""
+    """Runs a query as a Django execute wrapper, times it, and records it if it is slow or part of a request. A
+    failure to record it is only logged."""
     began = time.perf_counter()
     try:
         return execute(sql, params, many, context)
     finally:
         seconds = time.perf_counter() - began
-        queries = of_request.get()
+        queries = request_queries.get()
         try:
             if queries is not None:
-                queries.count(_text_of(sql, context), seconds, context)
-            if seconds >= LIMIT:
-                _keep_slow(queries, _text_of(sql, context), seconds, context)
+                queries.count(_sql_text(sql, context), seconds, context)
+            if seconds >= SLOW_THRESHOLD:
+                _record_slow(queries, _sql_text(sql, context), seconds, context)
         except Exception:
             log.exception("a query was not measured")
 
 
-def _text_of(sql: Any, context: dict[str, Any]) -> str:
+def _sql_text(sql: Any, context: dict[str, Any]) -> str:
+    """Returns the query as a string, truncated to ``MAX_SQL_LENGTH``."""
     if not isinstance(sql, str):
-        # psycopg has objects that put a query together.
+        # psycopg's composed queries are objects.
         sql = sql.as_string(context["connection"].connection) if hasattr(sql, "as_string") else str(sql)
-    text: str = sql[:LONGEST]
+    text: str = sql[:MAX_SQL_LENGTH]
     return text
 
 
-def _keep_slow(queries: Queries | None, sql: str, seconds: float, context: dict[str, Any]) -> None:
-    """Keeps a slow query until the end of the request. Outside requests it is collected at once."""
-    slow = Measured(sql, context["connection"].vendor, 1, seconds, time.time(), _line())
+def _record_slow(queries: RequestQueries | None, sql: str, seconds: float, context: dict[str, Any]) -> None:
+    """Records a slow query. In a request it is kept until the request ends; otherwise it is collected at once."""
+    slow = Measured(sql, context["connection"].vendor, 1, seconds, time.time(), _calling_line())
     if queries is None:
         events = current_events()
         queue = events[0].queue if events else ""
-        if queue != slow_queries.name:  # or its worker's own slow queries would give it work for ever
+        if queue != slow_queries.name:  # otherwise that worker's own slow queries would feed it forever
             collect([slow], f"queue {queue}" if queue else "", "")
-    elif len(queries.slow) < MOST:
+    elif len(queries.slow) < MAX_PER_REQUEST:
         queries.slow.append(slow)
     else:
         collect_lost(1)
 
 
-def _line() -> str:
-    """The innermost line of the application, such as ``shop/views.py:7 in orders``. Empty if Django itself or a
-    library makes the query, without being called by a view."""
+def _calling_line() -> str:
+    """Returns the innermost line of the application on the stack, such as ``shop/views.py:7 in orders``. Returns ""
+    if Django or a library makes the query without being called by the application."""
     for frame, line in walk_stack(sys._getframe()):
-        file = _name(frame.f_code.co_filename)
+        file = _application_path(frame.f_code.co_filename)
         if file is None:
             return ""
         if file:
@@ -141,8 +148,9 @@ _LIBRARIES = tuple(
 
 
 @lru_cache(10_000)
-def _name(file: str) -> str | None:
-    """Its path in the application. Empty for a library's file. None where Django calls a view or middleware."""
+def _application_path(file: str) -> str | None:
+    """Returns a source file's path relative to ``sys.path``, or "" if it belongs to a library. Returns None for
+    Django's request handlers, where the search of the stack ends."""
     if "/django/core/handlers/" in file:
         return None
     if file.startswith(_LIBRARIES) or "/site-packages/" in file or "/dist-packages/" in file:

@@ -1,4 +1,4 @@
-"""Knows which queries belong to which page."""
+"""The middleware that attributes queries to the request that makes them."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -13,40 +13,43 @@ from postroom.processors.pages import route_of, user_of
 from postroom.processors.users import id_of
 
 from .collect import collect
-from .measure import Queries, of_request
+from .measure import RequestQueries, request_queries
 
 log = logging.getLogger("postroom")
 
 
 @sync_and_async_middleware
 def find_slow_queries(get_response: Callable[[HttpRequest], Any]) -> Callable[[HttpRequest], Any]:
-    """For MIDDLEWARE, at its beginning. A request never waits for it, and never fails because of it."""
+    """Returns middleware that collects each request's slow and repeated queries. Put it first in MIDDLEWARE. It never
+    blocks a request or makes it fail."""
     if iscoroutinefunction(get_response):
 
         async def respond_async(request: HttpRequest) -> Any:
-            with _queries_of(request):
+            with _track_queries(request):
                 return await get_response(request)
 
         return respond_async
 
     def respond(request: HttpRequest) -> Any:
-        with _queries_of(request):
+        with _track_queries(request):
             return get_response(request)
 
     return respond
 
 
 @contextmanager
-def _queries_of(request: HttpRequest) -> Iterator[None]:
-    queries = Queries()
-    before = of_request.set(queries)
+def _track_queries(request: HttpRequest) -> Iterator[None]:
+    """Tracks the queries made inside the block, then collects the slow and repeated ones with the request's route and
+    user."""
+    queries = RequestQueries()
+    before = request_queries.set(queries)
     try:
         yield
     finally:
-        of_request.reset(before)
+        request_queries.reset(before)
         try:
             if measured := queries.slow_or_repeated():
                 user = user_of(request)
                 collect(measured, route_of(request)[:200], "" if user is None else id_of(user)[:64])
-        except Exception:  # whatever it is, the user gets the page
+        except Exception:  # collecting must never break the page
             log.exception("the slow queries of %s were not collected", request.path)

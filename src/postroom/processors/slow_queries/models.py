@@ -1,21 +1,22 @@
-"""What the pages show. Times are seconds since the epoch."""
+"""The table of the slow queries app. Times are seconds since the epoch."""
 
 from django.db import models
 from django.urls import reverse
 
 
 class SlowQuery(models.Model):
-    """Slow queries that differ only in their values, or one that requests repeat. Then ``times`` is more than 1, and
-    all that a request has repeated counts as one."""
+    """The statistics of a group of slow or repeated queries that differ only in their values.
+
+    For a repeated query, ``times`` is more than 1, and all repetitions in one request count as one occurrence."""
 
     kind = models.CharField(max_length=32, primary_key=True)
     sql = models.TextField()
     count = models.BigIntegerField(default=0)
-    seconds = models.FloatField(default=0)  # of all together
-    durations = models.JSONField(default=dict)  # how many took so long: see ``durations.py``
+    seconds = models.FloatField(default=0)  # the total of all occurrences
+    durations = models.JSONField(default=dict)  # a histogram: see ``durations.py``
     last_seen = models.FloatField(default=0, db_index=True)
 
-    # The slowest one
+    # The slowest occurrence
     slowest = models.FloatField(default=0)
     times = models.BigIntegerField(default=0)
     at = models.FloatField(default=0)

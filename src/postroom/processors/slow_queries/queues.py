@@ -1,4 +1,4 @@
-"""What is published about queries. It contains none of their values: ``shape.py`` has removed them."""
+"""The queue of slow queries, and its payload. It contains none of their values: ``shape.py`` has removed them."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from postroom import Queue
 
 @dataclass(frozen=True)
 class Slow:
-    """A slow query, or one that a request has repeated. ``seconds`` are those of all ``times`` together."""
+    """A slow query, or one that a request has repeated. ``seconds`` is the total for all ``times`` executions."""
 
     sql: str
     times: int
@@ -15,7 +15,7 @@ class Slow:
     at: float  # seconds since the epoch
     page: str  # the route; or the queue, if a worker made the query
     user: str  # the user's id
-    line: str  # of the application
+    line: str  # the line of the application that made the query
 
 
 slow_queries = Queue("slow_queries", list[Slow])

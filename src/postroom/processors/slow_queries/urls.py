@@ -1,4 +1,4 @@
-"""``path("slow-queries/", include("postroom.processors.slow_queries.urls"))``"""
+"""The URLs of the slow queries app: ``path("slow-queries/", include("postroom.processors.slow_queries.urls"))``."""
 
 from django.urls import path
 

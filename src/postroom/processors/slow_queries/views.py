@@ -1,4 +1,5 @@
-"""The pages. Only staff may see them, unless the setting SLOW_QUERIES_VISIBLE_TO names a function that decides."""
+"""The pages that show slow queries. Only staff may see them, unless the setting SLOW_QUERIES_VISIBLE_TO names a
+function that decides."""
 
 import re
 from urllib.parse import urljoin
@@ -18,18 +19,20 @@ from postroom.processors.users import find_users
 from .durations import percentile
 from .models import SlowQuery
 
-ON_A_PAGE = 50
+PAGE_SIZE = 50
 
 
 @require_safe
 @visible_to("SLOW_QUERIES_VISIBLE_TO")
 def overview(request: HttpRequest) -> HttpResponse:
-    """The queries that have taken most time altogether."""
+    """Lists the slow queries, or the repeated ones, by the total time that they have taken."""
     repeated = "repeated" in request.GET
     queries = SlowQuery.objects.order_by("-seconds", "kind")
     queries = queries.filter(times__gt=1) if repeated else queries.filter(times=1)
-    page = Paginator(queries, ON_A_PAGE).get_page(request.GET.get("page"))
-    rows = [(query, _title(query.sql), _time(query.seconds), _percentile(query, 95)) for query in page]
+    page = Paginator(queries, PAGE_SIZE).get_page(request.GET.get("page"))
+    rows = [
+        (query, _title(query.sql), _format_duration(query.seconds), _format_percentile(query, 95)) for query in page
+    ]
     context = {"root": request.path, "repeated": repeated, "page": page, "rows": rows}
     return render(request, "slow_queries/overview.html", context)
 
@@ -37,7 +40,7 @@ def overview(request: HttpRequest) -> HttpResponse:
 @require_http_methods(["GET", "HEAD", "POST"])
 @visible_to("SLOW_QUERIES_VISIBLE_TO")
 def query(request: HttpRequest, kind: str) -> HttpResponse:
-    """One query. POST deletes it."""
+    """Shows one query with its statistics. POST deletes it."""
     slow_query = get_object_or_404(SlowQuery, kind=kind)
     root = urljoin(request.path, "../")
     if request.method == "POST":
@@ -47,10 +50,10 @@ def query(request: HttpRequest, kind: str) -> HttpResponse:
         "root": root,
         "query": slow_query,
         "sql": _indented(slow_query.sql),
-        "total": _time(slow_query.seconds),
-        "median": _percentile(slow_query, 50),
-        "most": _percentile(slow_query, 95),
-        "slowest": _time(slow_query.slowest),
+        "total": _format_duration(slow_query.seconds),
+        "median": _format_percentile(slow_query, 50),
+        "most": _format_percentile(slow_query, 95),
+        "slowest": _format_duration(slow_query.slowest),
         "at": local(slow_query.at),
         "last_seen": local(slow_query.last_seen),
         "who": find_users([slow_query.user]).get(slow_query.user, slow_query.user) if slow_query.user else "",
@@ -59,23 +62,25 @@ def query(request: HttpRequest, kind: str) -> HttpResponse:
 
 
 def _title(sql: str) -> str:
-    """Without the names of many columns, because the tables and conditions tell more."""
+    """Returns the SQL with a long list of columns replaced by "…", because the tables and conditions tell more."""
     return re.sub(r"^SELECT .{30,}? FROM ", "SELECT … FROM ", sql)
 
 
 def _indented(sql: str) -> str:
+    """Returns the SQL formatted on several lines, or unchanged if it cannot be parsed."""
     try:
         return str(sqlparse.format(sql, reindent=True))
     except SQLParseError:  # nested too deeply
         return sql
 
 
-def _percentile(query: SlowQuery, percent: float) -> str:
-    return _time(min(percentile(query.durations, percent), query.slowest))
+def _format_percentile(query: SlowQuery, percent: float) -> str:
+    """Formats a percentile of the query's durations, capped at the slowest one that was measured."""
+    return _format_duration(min(percentile(query.durations, percent), query.slowest))
 
 
-def _time(seconds: float) -> str:
-    """With two digits that count, such as ``1.3 ms``."""
+def _format_duration(seconds: float) -> str:
+    """Formats a duration in milliseconds or seconds, such as ``1.3 ms``. Only numbers below 10 have a decimal."""
     if seconds < 0.9995:
         return f"{seconds * 1000:.{0 if seconds >= 0.00995 else 1}f} ms"
     return f"{seconds:,.{0 if seconds >= 9.95 else 1}f} s"

@@ -1,3 +1,5 @@
+"""The worker that groups slow queries and stores their statistics."""
+
 import hashlib
 import re
 from collections import defaultdict
@@ -6,7 +8,7 @@ from postroom import BatchWorker, assign_queue
 from postroom.processors.hourly import hourly
 from postroom.processors.rows import lock
 
-from .durations import step_of
+from .durations import bucket_of
 from .keep import delete_old
 from .models import SlowQuery
 from .queues import Slow, slow_queries
@@ -14,7 +16,8 @@ from .queues import Slow, slow_queries
 
 @assign_queue(slow_queries, batch_size=100, batch_seconds=0.5, once=True, timeout=60)
 class SlowQueryWorker(BatchWorker[list[Slow]]):
-    """once=True counts an event once that arrives twice, and makes each batch a transaction."""
+    """Stores slow queries. With ``once=True``, each batch is a transaction, and an event that is delivered twice is
+    counted once."""
 
     def start(self) -> None:
         self._delete_old = hourly(delete_old)
@@ -27,27 +30,28 @@ class SlowQueryWorker(BatchWorker[list[Slow]]):
                 by_kind[_kind_of(slow)].append(slow)
         rows = lock(SlowQuery, [SlowQuery(kind=kind, sql=same[0].sql) for kind, same in by_kind.items()])
         for row in rows:
-            _count(row, by_kind[row.kind])
-        SlowQuery.objects.bulk_update(rows, CHANGED)
+            _add_occurrences(row, by_kind[row.kind])
+        SlowQuery.objects.bulk_update(rows, UPDATED_FIELDS)
 
 
-CHANGED = ("count", "seconds", "durations", "last_seen", "slowest", "times", "at", "page", "user", "line")
+UPDATED_FIELDS = ("count", "seconds", "durations", "last_seen", "slowest", "times", "at", "page", "user", "line")
 
 
 def _kind_of(slow: Slow) -> str:
-    """The same query, in capital letters or not. If it is repeated, by the same function too: that is what has to
-    change."""
+    """Returns the hash by which queries are grouped: that of the SQL, ignoring case outside quoted names. For a
+    repeated query it includes the calling function, because that is the code to fix."""
     words = re.split(r'("[^"]*"|`[^`]*`)', slow.sql)  # every other one is a quoted name
     sql = "".join(word if number % 2 else word.upper() for number, word in enumerate(words))
     parts = [sql, re.sub(r":\d+ in ", " in ", slow.line)] if slow.times > 1 else [sql]
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
 
 
-def _count(row: SlowQuery, queries: list[Slow]) -> None:
+def _add_occurrences(row: SlowQuery, queries: list[Slow]) -> None:
+    """Adds the queries to the row's totals and histogram, and records the slowest one. It does not save the row."""
     row.count += len(queries)
     row.seconds += sum(slow.seconds for slow in queries)
     for slow in queries:
-        step = step_of(slow.seconds)
+        step = bucket_of(slow.seconds)
         row.durations[step] = row.durations.get(step, 0) + 1
     row.last_seen = max(row.last_seen, *(slow.at for slow in queries))
     slowest = max(queries, key=lambda slow: slow.seconds)

@@ -36,15 +36,15 @@ from postroom.errors import NotPublished
 from postroom.processors import publisher
 from postroom.processors.errors import collect, notifications, rate_limit
 from postroom.processors.errors.collect import publish_errors
-from postroom.processors.errors.envelope import LARGEST, LARGEST_SKIPPED
+from postroom.processors.errors.envelope import MAX_BYTES, MAX_SKIPPED_BYTES
 from postroom.processors.errors.keep import delete_old, forget
 from postroom.processors.errors.kinds import kind_of
 from postroom.processors.errors.models import ErrorKind, ErrorMail, ErrorSample
 from postroom.processors.errors.queues import Frame, Occurred, Raised, Report, errors
-from postroom.processors.errors.report import MOST_CHARACTERS, report_of
+from postroom.processors.errors.report import MAX_CHARACTERS, report_of
 from postroom.processors.errors.secrets import without_literals, without_secrets, without_tokens
 from postroom.processors.errors.signals import errors_reported
-from postroom.processors.errors.source_maps import MOST_SCRIPTS, with_sources
+from postroom.processors.errors.source_maps import MAX_SCRIPTS, with_sources
 from postroom.processors.errors.transport import QueueTransport
 from postroom.testing import faults
 from testbed.waiting import PATIENCE
@@ -68,7 +68,7 @@ def _site(postroom: Any, settings: Any, db: None) -> Iterator[None]:
     yield
     collect._site.reset()
     collect._public.reset()
-    rate_limit._left.clear()
+    rate_limit._buckets.clear()
 
 
 @pytest.fixture
@@ -233,7 +233,7 @@ def test_envelopes_may_be_packed_but_not_large(
 ) -> None:
     headers = {"Content-Encoding": encoding} if encoding else {}
     assert post(client, pack(envelope(("session", {}), ("event", event()))), **headers).status_code == 200
-    assert post(client, pack(b'{}\n{"type":"event"}\n' + b" " * LARGEST), **headers).status_code == 413
+    assert post(client, pack(b'{}\n{"type":"event"}\n' + b" " * MAX_BYTES), **headers).status_code == 413
     assert len(keep()) == 1
 
 
@@ -295,7 +295,7 @@ def test_attachments_need_little_memory_and_have_a_limit(client: Client, keep: K
     for sent, status in ((b"", 413), (event_item + b"\n", 200)):
         packed = zlib.compressobj(wbits=31)
         data = packed.compress(b"{}\n" + sent + about)
-        data += b"".join(packed.compress(b"x" * (1 << 20)) for _ in range((LARGEST_SKIPPED >> 20) + 1))
+        data += b"".join(packed.compress(b"x" * (1 << 20)) for _ in range((MAX_SKIPPED_BYTES >> 20) + 1))
         data += packed.flush()
         tracemalloc.start()
         try:
@@ -332,7 +332,7 @@ def test_old_libraries_send_events_without_envelopes(
 
 def test_events_without_envelopes_are_checked_too(client: Client) -> None:
     page = f"/errors/api/1/store/?sentry_key={KEY}"
-    sent = [b"", b"[]", b"no event", b"{" * 9, base64.b64encode(zlib.compress(b"[]")), b" " * (LARGEST + 1)]
+    sent = [b"", b"[]", b"no event", b"{" * 9, base64.b64encode(zlib.compress(b"[]")), b" " * (MAX_BYTES + 1)]
     found = [client.post(page, data, "application/json").status_code for data in sent]
     assert found == [400, 400, 400, 400, 400, 413]
     assert client.post(page, base64.b64encode(zlib.compress(b" " * 10**7)), "text/plain").status_code == 413
@@ -357,18 +357,16 @@ def test_an_address_may_send_a_limited_number_of_errors(
     assert [send("8.8.8.8", other).status_code for other in ("1.2.3.4", "")] == [429, 429], "it invents the header"
     assert send("127.0.0.1", "invented, 8.8.8.8").status_code == 429, "behind a proxy"
     assert [send(other).status_code for other in ("8.8.4.4", "127.0.0.1", "", "2a00:1:2:3::1")] == [200] * 4
-    rate_limit._left[rate_limit._address(RequestFactory().get("/", REMOTE_ADDR="2a00:1:2:3::2"))] = (
-        0,
-        clock.monotonic(),
-    )
+    network = rate_limit._client_address(RequestFactory().get("/", REMOTE_ADDR="2a00:1:2:3::2"))
+    rate_limit._buckets[network] = 0, clock.monotonic()
     assert send("2a00:1:2:3::1").status_code == 429, "its network"
     sent, lost = sorted(keep(), key=lambda error: error.title, reverse=True)
-    assert rate_limit.MOST_A_MINUTE + 4 <= sent.count < 2 * rate_limit.MOST_A_MINUTE
+    assert rate_limit.MAX_PER_MINUTE + 4 <= sent.count < 2 * rate_limit.MAX_PER_MINUTE
     assert (lost.title, lost.count) == ("Errors were not reported: one address has sent too many", 5)
 
 
 def test_strangers_cannot_store_many_reports(keep: Keep, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.processors.errors.workers.MOST_PUBLIC_SAMPLES_IN_ALL", 4)
+    monkeypatch.setattr("postroom.processors.errors.workers.MAX_TOTAL_PUBLIC_SAMPLES", 4)
     collect.collect(event("the site's own"))
     for number, text in enumerate(["\N{PILE OF POO}", '"', "\\", "\n", "\x01", "x"]):
         frames = {"frames": [{"function": f"{text * each}"} for each in range(99)]}
@@ -480,7 +478,7 @@ def test_a_report_has_a_limit() -> None:
         {"exception": [{"type": "E", "stacktrace": {"frames": frames}}] * 9, "extra": {"x": "y" * 10**6}}
     )
     texts = [value for each in large.exceptions for frame in each.frames for value in frame.variables.values()]
-    assert MOST_CHARACTERS / 2 < sum(map(len, texts)) < MOST_CHARACTERS
+    assert MAX_CHARACTERS / 2 < sum(map(len, texts)) < MAX_CHARACTERS
 
 
 @pytest.mark.parametrize(
@@ -620,7 +618,7 @@ def test_each_script_is_loaded_only_once(tmp_path: Path, django_assert_max_num_q
         call_command("store_source_maps", str(tmp_path), verbosity=0)
         frames.append(Frame(str(script), "f", 2, 1, debug_id=script.read_text().rpartition("=")[2].strip()))
     report = Report("id", 1.0, "", "", [Raised("E", "", frames * 5)])
-    with django_assert_max_num_queries(1 + MOST_SCRIPTS):
+    with django_assert_max_num_queries(1 + MAX_SCRIPTS):
         found = with_sources(Occurred("kind", report, 1, 1.0))
     files = [frame.file for frame in found.report.exceptions[0].frames]
     assert files == [str(tmp_path / "0.js"), str(tmp_path / "1.js"), *(f"{each}.ts" for each in range(2, 12))] * 5
@@ -733,7 +731,7 @@ def test_errors_wait_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch, k
 
     with monkeypatch.context() as patched:
         patched.setattr(publisher, "queue_json_publish", refuse)
-        for number in range(collect.MOST_KINDS):
+        for number in range(collect.MAX_KINDS):
             assert collect.collect_public(event("x" * number))
         collect.collect(event("a new one of this site"))
         response = post(client, envelope(("event", event("one more"))))
@@ -742,7 +740,7 @@ def test_errors_wait_while_the_broker_is_away(monkeypatch: pytest.MonkeyPatch, k
         with pytest.raises(NotPublished):
             publish_errors()
     found = keep()
-    assert sum(error.count for error in found if error.public) == collect.MOST_KINDS + 2
+    assert sum(error.count for error in found if error.public) == collect.MAX_KINDS + 2
     assert sum(error.count for error in found if not error.public) == 1
     lost = "Errors were not reported: too many different errors at the same time"
     assert [error.count for error in found if error.title == lost] == [1]
@@ -763,7 +761,7 @@ def test_what_a_library_has_not_sent_is_counted(client: Client, keep: Keep) -> N
 
 
 def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postroom.processors.errors.workers.MOST_KINDS", 4)
+    monkeypatch.setattr("postroom.processors.errors.workers.MAX_KINDS", 4)
     for number in (0, 0, 1, 2, 3, 4, 5):
         collect.collect({"exception": [{"type": f"Error{number}", "value": "x" * number}]})
         keep()
@@ -773,7 +771,7 @@ def test_new_errors_take_the_place_of_those_that_occurred_once(keep: Keep, monke
 def test_a_stranger_can_invent_errors_but_not_hide_those_of_the_site(
     client: Client, keep: Keep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.processors.errors.workers.MOST_PUBLIC_KINDS", 150)
+    monkeypatch.setattr("postroom.processors.errors.workers.MAX_PUBLIC_KINDS", 150)
     for number in range(3):
         for line in ("known", *(f"{number}-{each}" for each in range(99))):
             assert post(client, envelope(("event", event(line)))).status_code == 200

@@ -18,7 +18,7 @@ from psycopg import sql as composed
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.processors.slow_queries import collect, measure
 from postroom.processors.slow_queries.collect import publish_queries
-from postroom.processors.slow_queries.durations import percentile, step_of
+from postroom.processors.slow_queries.durations import bucket_of, percentile
 from postroom.processors.slow_queries.keep import delete_old, forget
 from postroom.processors.slow_queries.models import SlowQuery
 from postroom.processors.slow_queries.shape import shape_of
@@ -67,7 +67,7 @@ urlpatterns = [
 @pytest.fixture(autouse=True)
 def _site(postroom: Any, settings: Any, db: None, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.ROOT_URLCONF = __name__
-    monkeypatch.setattr(measure, "LIMIT", SLEEP)
+    monkeypatch.setattr(measure, "SLOW_THRESHOLD", SLEEP)
     connection.connection.create_function("sleep", 1, time.sleep)
     collect._collector.reset()  # the queries that have created the database may have been slow
 
@@ -152,7 +152,7 @@ def test_its_own_worker_does_not_report_itself(postroom: Any, keep: Keep, monkey
     """Each report would make another one."""
     run("SELECT sleep(%s), 1", SLEEP)
     publish_queries()
-    monkeypatch.setattr(measure, "LIMIT", 0.0)
+    monkeypatch.setattr(measure, "SLOW_THRESHOLD", 0.0)
     postroom.drain()
     assert not [sql for sql in keep() if "slow_query" in sql]
 
@@ -160,23 +160,23 @@ def test_its_own_worker_does_not_report_itself(postroom: Any, keep: Keep, monkey
 def test_what_does_not_fit_is_counted(
     monkeypatch: pytest.MonkeyPatch, keep: Keep, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(collect, "MOST_WAITING", 2)
-    monkeypatch.setattr(measure, "LIMIT", float("inf"))
+    monkeypatch.setattr(collect, "MAX_BUFFERED", 2)
+    monkeypatch.setattr(measure, "SLOW_THRESHOLD", float("inf"))
     collect.collect([collect.Measured("SELECT 1", "sqlite", 1, 1.0, time.time(), "")] * 5, "", "")
     assert keep()["SELECT ?"].count == 2
     assert "3 slow queries are not shown" in caplog.text
 
 
 def test_queries_that_psycopg_puts_together_and_long_ones(caplog: pytest.LogCaptureFixture) -> None:
-    queries = measure.Queries()
-    before = measure.of_request.set(queries)
+    queries = measure.RequestQueries()
+    before = measure.request_queries.set(queries)
     context = {"connection": DatabaseWrapper(dict(connection.settings_dict))}
     name = composed.SQL("SELECT {}").format(composed.Identifier("name"))
     for sql in (name, "x" * 1_000_000):
-        for _ in range(measure.REPEATS):
+        for _ in range(measure.REPEAT_THRESHOLD):
             measure.measure(lambda *_: None, sql, (), False, context)
-    measure.of_request.reset(before)
-    assert [each.sql for each in queries.slow_or_repeated()] == ['SELECT "name"', "x" * measure.LONGEST]
+    measure.request_queries.reset(before)
+    assert [each.sql for each in queries.slow_or_repeated()] == ['SELECT "name"', "x" * measure.MAX_SQL_LENGTH]
     assert caplog.text == ""
 
 
@@ -203,10 +203,10 @@ def test_a_fast_query_costs_less_than_2_microseconds() -> None:
     def execute(sql: str, params: Any, many: bool, context: dict[str, Any]) -> None:
         pass
 
-    before = measure.of_request.set(measure.Queries())
+    before = measure.request_queries.set(measure.RequestQueries())
     # The shortest of many short rounds, because other processes need the processor too.
     cost = min(seconds(measure.measure, execute) for _ in range(500)) - min(seconds(execute) for _ in range(500))
-    measure.of_request.reset(before)
+    measure.request_queries.reset(before)
     assert cost / 200 < 2e-6
 
 
@@ -276,7 +276,7 @@ def test_the_shape_of_any_query_is_found_quickly() -> None:
         "ARRAY[1,",
     ):
         began = time.process_time()
-        shape_of((part * measure.LONGEST)[: measure.LONGEST], "postgresql")
+        shape_of((part * measure.MAX_SQL_LENGTH)[: measure.MAX_SQL_LENGTH], "postgresql")
         assert time.process_time() - began < 0.5
 
 
@@ -288,7 +288,7 @@ def test_shapes_of_mysql() -> None:
 def test_percentiles() -> None:
     counts: dict[str, int] = {}
     for number in range(1, 1001):
-        step = step_of(number / 1000)
+        step = bucket_of(number / 1000)
         counts[step] = counts.get(step, 0) + 1
     assert percentile(counts, 50) == pytest.approx(0.5, rel=0.06)
     assert percentile(counts, 95) == pytest.approx(0.95, rel=0.06)

@@ -1,4 +1,4 @@
-"""``manage.py store_source_maps FOLDER``: see ``source_maps.py``."""
+"""The command ``manage.py store_source_maps FOLDER``, which stores a build's source maps: see ``source_maps.py``."""
 
 import argparse
 from pathlib import Path
@@ -19,18 +19,18 @@ class Command(BaseCommand):
         parser.add_argument("folder", type=Path, help="where the built files are, such as dist")
 
     def handle(self, *args: Any, folder: Path, **options: Any) -> None:
-        scripts = [script for script in sorted(folder.rglob("*.*js")) if _map_of(script).exists()]
+        scripts = [script for script in sorted(folder.rglob("*.*js")) if _source_map_path(script).exists()]
         if not scripts:
             raise CommandError(
                 f"there is no script with a source map in {folder}: have your bundler write .js.map files"
             )
         for script in scripts:
             try:
-                store(script, _map_of(script))
+                store(script, _source_map_path(script))
             except ValueError as error:
-                raise CommandError(f"{_map_of(script)} is no source map: {error}") from error
+                raise CommandError(f"{_source_map_path(script)} is no source map: {error}") from error
             self.stdout.write(f"stored the source map of {script}")
 
 
-def _map_of(script: Path) -> Path:
+def _source_map_path(script: Path) -> Path:
     return script.with_name(f"{script.name}.map")
