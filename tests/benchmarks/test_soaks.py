@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow  # shorter tests look at most of what they do
 
 SOAKS = [case for case in ALL_SOAKS if case not in ("chaos", "simulation")]  # these have files of their own
 OF_ALL = [case for case in ON_EACH_BROKER if case in SOAKS and case not in DATABASES]
-ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in")]
+ON_SQLITE = [case for case in SOAKS if case in (*OF_ALL, "broker-away", "live-hostile", "mail-in", "releases")]
 OF_CELERY = ("celery", "celery-kills")
 OF_RABBITMQ = [
     case for case in SOAKS if case not in (*ON_SQLITE, *DATABASES, *ON_SERVERS, *OF_CELERY, "markdown-hostile")
