@@ -73,9 +73,9 @@ def expected() -> dict[str, list[float]]:
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)
         + of("brokers.stream", "STREAM_RETENTION", unit=DAY),
         "a reason": of("operate.events.audit", "MAX_TEXT_LENGTH"),
-        "a mail's `text`": of(f"{mail}.html", "LONGEST_TEXT") + of(f"{mail}.mail", "LONGEST_FULL_TEXT"),
-        "a mail's attachments": of(f"{mail}.mail", "MOST_ATTACHMENTS"),
-        "a mail": of(f"{mail}.accept", "LARGEST") + of(f"{mail}.mime", "MOST_PARTS", "DEEPEST"),
+        "a mail's `text`": of(f"{mail}.html", "MAX_TEXT_LENGTH") + of(f"{mail}.mail", "MAX_FULL_TEXT_LENGTH"),
+        "a mail's attachments": of(f"{mail}.mail", "MAX_ATTACHMENTS"),
+        "a mail": of(f"{mail}.accept", "LARGEST") + of(f"{mail}.mime", "MAX_PARTS", "MAX_DEPTH"),
         "replies of one user": of(f"{mail}.workers", "MOST_ANSWERS"),
         "an envelope": of(f"{errors}.envelope", "LARGEST", unit=MIB)
         + of(f"{errors}.envelope", "MOST_ITEMS")

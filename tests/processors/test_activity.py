@@ -40,7 +40,7 @@ def refuse(*_):
     raise NotPublished("the broker is away")
     yield
 
-publisher.LAST_TRIES = 0.1
+publisher.EXIT_RETRY_TIMEOUT = 0.1
 record_view("/")
 """
 

@@ -1,4 +1,4 @@
-"""Processors ready to use, each a Django app. They use only Postroom's public functions, as applications do."""
+"""The bundled processors, each a Django app. Like any application, they use only Postroom's public interface."""
 
 from importlib import import_module
 from typing import Any

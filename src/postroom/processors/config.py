@@ -1,4 +1,4 @@
-"""The configuration of an app whose label gives way to the project's own."""
+"""The base AppConfig of the processors, which avoids clashes with the project's app labels and table names."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -11,56 +11,61 @@ from django.core import checks
 from django.db import connections
 from django.db.migrations.recorder import MigrationRecorder
 
-_FINDER = "postroom.processors.old_names.OldFinder"
-_looking = False
+_LEGACY_FINDER = "postroom.processors.old_names.OldFinder"
+_inspecting_apps = False
 
 
 class ProcessorConfig(AppConfig):
-    """Django wants labels to be unique, and many projects have an app called "activity". If this one has too, ours is
-    "postroom_activity". Otherwise it keeps the short label, under which databases know its migrations.
+    """An AppConfig that prefixes its label with ``postroom_`` if an app of the project has the same label. Django
+    requires unique labels, and many projects have an app called "activity". Without a clash the short label is kept,
+    because databases record the app's migrations under it.
 
-    An ``apps.py`` imports this module and not the class, because Django looks for the one AppConfig in there."""
+    An ``apps.py`` must import this module and not the class, because Django expects exactly one AppConfig there."""
 
     default_auto_field = "django.db.models.BigAutoField"
 
     def __init__(self, app_name: str, app_module: ModuleType | None) -> None:
-        if not self.label.startswith("postroom_") and _is_taken(self.label, app_name):
+        if not self.label.startswith("postroom_") and _is_label_taken(self.label, app_name):
             self.label = f"postroom_{self.label}"
         super().__init__(app_name, app_module)
 
     def ready(self) -> None:
-        """Adds the system check, and keeps the old names of static files. Tables give way as labels do."""
+        """Registers the system check, prefixes table names that clash with the project's, and installs the finder for
+        the static file names of release 9828227."""
         checks.register(check_names, checks.Tags.database)
         for model in self.get_models():
             table = free_table(model._meta.db_table)
             model._meta.db_table = model._meta.original_attrs["db_table"] = table
-        if _FINDER not in settings.STATICFILES_FINDERS:
-            settings.STATICFILES_FINDERS = [*settings.STATICFILES_FINDERS, _FINDER]
+        if _LEGACY_FINDER not in settings.STATICFILES_FINDERS:
+            settings.STATICFILES_FINDERS = [*settings.STATICFILES_FINDERS, _LEGACY_FINDER]
 
 
-def _is_taken(label: str, app_name: str) -> bool:
-    """Whether another installed app has this label. Django makes the configurations one after the other, so those of
-    later apps do not exist yet."""
-    global _looking
-    if _looking:  # one of these apps has a subclass of ours
+def _is_label_taken(label: str, app_name: str) -> bool:
+    """Returns whether an installed app other than ``app_name`` has this label. It reads INSTALLED_APPS and not the
+    app registry, because the configurations of later apps do not exist yet."""
+    global _inspecting_apps
+    if _inspecting_apps:  # called recursively, by an app that subclasses ProcessorConfig
         return False
-    _looking = True
+    _inspecting_apps = True
     try:
-        return any(each.label == label and each.name != app_name for each in _others())
+        return any(each.label == label and each.name != app_name for each in _project_app_configs())
     finally:
-        _looking = False
+        _inspecting_apps = False
 
 
-def _others() -> Iterator[AppConfig]:
+def _project_app_configs() -> Iterator[AppConfig]:
+    """Yields a new AppConfig for each installed app that is not part of Postroom."""
     for entry in settings.INSTALLED_APPS:
         if not entry.startswith("postroom."):
-            with suppress(Exception):  # Django raises it again when it is this app's turn
+            with suppress(Exception):  # Django raises the same error when it loads this app
                 yield AppConfig.create(entry)
 
 
 def free_table(name: str) -> str:
-    """The name of one of our tables, for models and their migrations. It has a prefix if a model of the project has a
-    table of this name, because Django refuses two in the same database."""
+    """Returns the name to use for a processor's table, in its model and in its migrations.
+
+    The name gets the prefix ``postroom_`` if a model of the project already uses it, because Django refuses two
+    models with one table. With DATABASE_ROUTERS, Django allows that, so no prefix is added."""
     taken = any(
         model._meta.db_table == name and model._meta.managed and not model._meta.proxy
         for model in apps.get_models(include_auto_created=True)
@@ -70,8 +75,8 @@ def free_table(name: str) -> str:
 
 
 def check_names(databases: Sequence[str] | None = None, **kwargs: Any) -> list[checks.CheckMessage]:
-    """The system check: whether a new app or model of the project has taken the label or the name of a table that a
-    processor already uses in this database."""
+    """Reports an error for each processor whose label or table name the project has taken after the processor's
+    tables were created in one of the databases. This is the system check postroom.E011."""
     return [
         checks.Error(
             f"Database {alias!r} has tables of {config.name}, and your project now uses {what}.",
@@ -79,11 +84,13 @@ def check_names(databases: Sequence[str] | None = None, **kwargs: Any) -> list[c
             id="postroom.E011",
         )
         for alias in databases or ()
-        for config, what in _taken_over(alias)
+        for config, what in _name_conflicts(alias)
     ]
 
 
-def _taken_over(alias: str) -> Iterator[tuple[AppConfig, str]]:
+def _name_conflicts(alias: str) -> Iterator[tuple[AppConfig, str]]:
+    """Yields each processor that was migrated in this database under a label or table name that the project now uses,
+    with a description of that name."""
     ours = [each for each in apps.get_app_configs() if isinstance(each, ProcessorConfig)]
     names = {each: [str(model._meta.db_table) for model in each.get_models()] for each in ours}
     renamed = {each: [name for name in its if name.startswith("postroom_")] for each, its in names.items()}

@@ -1,4 +1,4 @@
-"""Does something every hour, such as deleting old rows."""
+"""Throttles periodic work, such as deleting old rows, to once an hour."""
 
 import time
 from collections.abc import Callable

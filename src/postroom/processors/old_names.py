@@ -1,8 +1,8 @@
-"""The names that templates and static files had before they began with ``postroom/``.
+"""Keeps the names that templates and static files had in release 9828227, without the prefix ``postroom/``.
 
-Projects replace our templates under these names, and use our files in their own copies. But a project may also have a
-template ``errors/error.html`` for something else. So ours have these names only where the project has nothing of the
-same name, and a template of the project is taken for one of our pages only if it was made for it."""
+Projects override our templates under these names, and refer to our static files from their overrides. But a project
+may also have an unrelated template ``errors/error.html``. So an old name resolves to our file only if the project has
+none of that name, and a project's template replaces our page only if it was written for it."""
 
 import re
 from collections.abc import Mapping
@@ -18,39 +18,48 @@ from django.template.loaders.filesystem import Loader
 
 
 def render(request: HttpRequest, name: str, context: Mapping[str, Any]) -> HttpResponse:
-    """The page ``postroom/NAME``, or the template with which the project has replaced ``NAME``."""
+    """Renders the template ``postroom/NAME``, or the project's override of it under the old name ``NAME``."""
     page: Any = get_template(f"postroom/{name}")
     engine = page.backend.engine
     if not any(isinstance(loader, OldLoader) for loader in engine.template_loaders):
         engine.template_loaders.append(OldLoader(engine))
     found = engine.get_template(name)
-    replaced = not isinstance(found.origin.loader, OldLoader) and _is_for_page(name, found.source, context)
+    replaced = not isinstance(found.origin.loader, OldLoader) and _is_override(name, found.source, context)
     return shortcuts.render(request, name if replaced else f"postroom/{name}", context, using=page.backend.name)
 
 
-def _is_for_page(name: str, source: str, context: Mapping[str, Any]) -> bool:
-    """It names a part of Postroom or extends ours, or it shows something of this page and nothing else."""
-    shown = {*re.findall(r"{{\s*(\w+)", source), *re.findall(r"\sin\s+(\w+)[^%]*%}", source)}
-    its_own = set(re.findall(r"\w+", " ".join(re.findall(r"{%\s*for\s+(.+?)\s+in\s", source))))
-    return "postroom" in source or name in source or (bool(shown) and shown - its_own <= context.keys())
+def _is_override(name: str, source: str, context: Mapping[str, Any]) -> bool:
+    """Returns whether a project's template was written to override our template ``name``. That is assumed if its
+    source mentions Postroom or ``name``, or if it uses variables and all of them are in ``context``."""
+    variables = {*re.findall(r"{{\s*(\w+)", source), *re.findall(r"\sin\s+(\w+)[^%]*%}", source)}
+    loop_variables = set(re.findall(r"\w+", " ".join(re.findall(r"{%\s*for\s+(.+?)\s+in\s", source))))
+    return (
+        "postroom" in source or name in source or (bool(variables) and variables - loop_variables <= context.keys())
+    )
 
 
 class OldLoader(Loader):
-    """The last one of the project's engine."""
+    """A template loader that finds our templates under their old names. It runs after the project's loaders."""
 
     def get_dirs(self) -> list[Path]:  # type: ignore[override]
-        """The folders in which our templates have their old names."""
-        return [Path(app.path, "templates", "postroom") for app in apps.get_app_configs() if app.name in _ours()]
+        """Returns the directories ``templates/postroom`` of the installed apps whose templates were renamed."""
+        return [
+            Path(app.path, "templates", "postroom")
+            for app in apps.get_app_configs()
+            if app.name in _apps_with_old_names()
+        ]
 
 
 class OldFinder(AppDirectoriesFinder):
-    """The last one of the project. It finds ``static/postroom/errors/errors.css`` as ``errors/errors.css``."""
+    """A static files finder that serves ``static/postroom/errors/errors.css`` as ``errors/errors.css``. It runs after
+    the project's finders."""
 
     source_dir = "static/postroom"
 
     def __init__(self, app_names: Any = None, *args: Any, **kwargs: Any) -> None:
-        super().__init__(_ours(), *args, **kwargs)
+        super().__init__(_apps_with_old_names(), *args, **kwargs)
 
 
-def _ours() -> set[str]:
+def _apps_with_old_names() -> set[str]:
+    """Returns the names of the apps whose templates or static files had no prefix in release 9828227."""
     return {f"postroom.processors.{name}" for name in ("activity", "errors", "markdown", "slow_queries")}

@@ -1,4 +1,4 @@
-"""Pages: which one a request is for, who asks, and how they show times."""
+"""Reads the route and the user of a request, and converts timestamps for display."""
 
 import re
 from datetime import datetime
@@ -11,14 +11,17 @@ from django.utils.functional import SimpleLazyObject
 
 
 def route_of(request: HttpRequest) -> str:
-    """Such as ``/orders/<id>/``. Empty if no view was found, or not yet."""
+    """Returns the request's URL pattern without converters, such as ``/orders/<id>/``, or "" if the URL has not been
+    resolved to a view."""
     match = request.resolver_match
     return "" if match is None else "/" + re.sub(r"<\w+:", "<", match.route)
 
 
 def user_of(request: HttpRequest) -> Any:
-    """The user, or the id, if the view has asked who it is. Asking here could read the database, and would mark a
-    public page as private (``Vary: Cookie``)."""
+    """Returns the request's authenticated user or that user's id, or None, without loading the user.
+
+    For a lazy ``request.user``, it returns the id in the session, and only if the session was already accessed.
+    Loading it here could query the database, and would mark a public page as private (``Vary: Cookie``)."""
     user = getattr(request, "user", None)
     if isinstance(user, SimpleLazyObject):
         return request.session.get(SESSION_KEY) if request.session.accessed else None
@@ -26,5 +29,5 @@ def user_of(request: HttpRequest) -> Any:
 
 
 def local(at: float) -> datetime:
-    """Seconds since the epoch as a time in the time zone of the settings."""
+    """Converts seconds since the epoch to a datetime in the default time zone."""
     return datetime.fromtimestamp(at, timezone.get_default_timezone())

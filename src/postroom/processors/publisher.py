@@ -15,22 +15,21 @@ from postroom.extensions.django_guard import in_test_environment
 
 log = logging.getLogger("postroom")
 
-LAST_TRIES = 10.0
-"""Seconds. How long an ending process keeps trying to publish."""
-PAUSE = 0.5
-"""Seconds between these tries."""
+EXIT_RETRY_TIMEOUT = 10.0
+"""Seconds for which an exiting process keeps trying to publish."""
+EXIT_RETRY_INTERVAL = 0.5
+"""Seconds between those attempts."""
 
 T = TypeVar("T")
 
 
 class BackgroundPublisher(ABC, Generic[T]):
-    """A thread publishes what ``take`` returns, every few seconds and when the process ends.
+    """Publishes what ``take`` returns from a background thread, every ``period`` seconds and at process exit.
 
-    A subclass collects. It calls ``start`` whenever it has something to publish.
-    """
+    A subclass collects the data, and calls ``start`` whenever it has something to publish."""
 
     what: ClassVar[str]
-    """For the log, such as "page views"."""
+    """What log messages call the collected data, such as "page views"."""
     period: ClassVar[float]
     queue: Queue[T]
 
@@ -39,7 +38,8 @@ class BackgroundPublisher(ABC, Generic[T]):
         os.register_at_fork(after_in_child=self.reset)  # the parent publishes what it has collected
 
     def reset(self) -> None:
-        """Forgets everything. Subclasses do this for what they collect."""
+        """Discards the unsent payloads, the locks and the thread. Subclasses also discard what they have
+        collected."""
         self._unsent: deque[tuple[str, T]] = deque()
         self._publishing = threading.Lock()
         self._starting = threading.RLock()  # a signal handler may collect something while its thread has the lock
@@ -50,32 +50,34 @@ class BackgroundPublisher(ABC, Generic[T]):
         """Removes all that was collected, and returns it as payloads."""
 
     def start(self) -> None:
-        """Starts the thread, unless it runs. Tests call ``publish`` instead: a thread could outlive them, and
-        publish to the real broker."""
+        """Starts the thread unless it is running. Does nothing in tests, which call ``publish`` instead: a thread
+        could outlive them and publish to the real broker."""
         if self._thread is not None or in_test_environment():
             return
         with self._starting:
             if self._thread is None:
-                # Not a daemon: at its end, Python waits for this thread, which publishes what is left.
+                # Not a daemon, so that Python waits at exit until this thread has published the rest.
                 name = f"postroom-{self.queue.name}"
                 thread = threading.Thread(target=self._publish_regularly, name=name, daemon=False)
                 thread.start()
                 self._thread = thread
 
     def _publish_regularly(self) -> None:
+        """Publishes every ``period`` seconds until the main thread ends, and then once more. If that fails, it
+        retries for ``EXIT_RETRY_TIMEOUT`` seconds."""
         main = threading.main_thread()
         failing = False
         ended = None
-        while ended is None or (failing and time.monotonic() < ended + LAST_TRIES):
+        while ended is None or (failing and time.monotonic() < ended + EXIT_RETRY_TIMEOUT):
             if ended is None:
                 main.join(self.period)
                 if not main.is_alive():
                     ended = time.monotonic()
             else:
-                time.sleep(PAUSE)
+                time.sleep(EXIT_RETRY_INTERVAL)
             try:
                 self.publish()
-            except Exception:  # the application's own functions around a publish may raise anything
+            except Exception:  # the application's publish hooks may raise anything
                 if not failing:
                     log.warning("%s wait in memory until they can be published", self.what, exc_info=True)
                 failing = True
@@ -88,11 +90,11 @@ class BackgroundPublisher(ABC, Generic[T]):
             )
 
     def publish(self) -> None:
-        """Publishes now what has been collected. For tests, where nothing else does it: otherwise it happens every
-        few seconds, and at the process's end. Raises BrokerError; then it is published later."""
+        """Publishes everything collected so far. The thread calls this regularly; tests call it themselves. Raises
+        BrokerError, and then keeps the unsent payloads for the next call."""
         with self._publishing:
             self._publish_unsent()
-            # Only once: what is collected meanwhile, perhaps because of this, waits for the next time.
+            # Take only once: what is collected meanwhile, perhaps by this publish, waits for the next call.
             self._unsent.extend((uuid4().hex, payload) for payload in self.take())
             self._publish_unsent()
 
@@ -100,7 +102,7 @@ class BackgroundPublisher(ABC, Generic[T]):
         while self._unsent:
             event_id, payload = self._unsent[0]
             try:
-                # After PublishUnknown it is published again with the same id, and counted once.
+                # A retry after PublishUnknown uses the same id, so the event is counted once.
                 queue_json_publish(self.queue, payload, event_id=event_id)
             except WrongPayload as error:
                 log.error("an event with %s is lost: %s", self.what, error)

@@ -1,4 +1,4 @@
-"""Rows that several workers count in, and rows that contain a value."""
+"""Locks rows that several workers update, and erases rows that contain a value."""
 
 from collections.abc import Iterable
 from typing import TypeVar
@@ -11,8 +11,8 @@ M = TypeVar("M", bound=Model)
 
 
 def lock(model: type[M], rows: Iterable[M]) -> list[M]:
-    """Inserts the rows that do not exist yet, and returns all as they are stored. Until the end of the transaction,
-    no other worker changes them. Always in the same order, so that two workers do not wait for each other."""
+    """Inserts those of the rows that do not exist yet, locks all until the transaction ends, and returns them as
+    stored. Rows are locked in the order of their primary keys, so that two workers cannot deadlock."""
     ordered = sorted(rows, key=lambda row: str(row.pk))
     model._default_manager.bulk_create(ordered, ignore_conflicts=True)
     stored = model._default_manager.select_for_update().filter(pk__in=[row.pk for row in ordered])
@@ -20,7 +20,8 @@ def lock(model: type[M], rows: Iterable[M]) -> list[M]:
 
 
 def erase_rows(model: type[M], column: str, value: Value, delete: bool) -> int:
-    """Counts the rows whose ``column``, a text or JSON, has the value. With ``delete``, deletes them."""
+    """Returns the number of rows whose ``column`` (text or JSON) contains the value, and deletes them if ``delete``
+    is true."""
     rows = model._default_manager.all()
     if not isinstance(model._meta.get_field(column), BinaryField):
         rows = rows.filter(**{f"{column}__icontains": value.clue})

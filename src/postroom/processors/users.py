@@ -1,4 +1,4 @@
-"""Users as the processors store them: by their ids, as text."""
+"""Converts between users and what the processors store about them: their ids as text, and their email addresses."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -9,18 +9,19 @@ from django.core.exceptions import ValidationError
 
 
 def id_of(user: Any) -> str:
-    """``user`` may be the id already."""
+    """Returns the user's primary key as text. ``user`` may also be the key itself."""
     return str(getattr(user, "pk", user))
 
 
 def email_of(user: Any) -> str:
-    """The address in lower case, or "" if the user has none. ``user`` may be the address already."""
+    """Returns the user's email address in lower case, or "" if there is none. ``user`` may also be the address
+    itself."""
     return str(user if isinstance(user, str) else getattr(user, user.get_email_field_name(), None) or "").lower()
 
 
 def find_users(ids: Iterable[str]) -> dict[str, Any]:
-    """The users with these ids. Applications may also give us ids that the user model does not know, or could never
-    have: these are left out."""
+    """Returns the users with these ids, keyed by id. Ids that are unknown, or invalid for the user model's primary
+    key, are left out, because applications may pass any id."""
     model = get_user_model()
     possible = []
     for name in ids:

@@ -1,4 +1,4 @@
-"""Mails in the background: add ``"postroom.processors.email"`` to INSTALLED_APPS, and set
+"""Sends mail in the background. To use it, add ``"postroom.processors.email"`` to INSTALLED_APPS, and set
 
     EMAIL_BACKEND = "postroom.processors.email.EmailBackend"    # or, since Django 6.1, a mailer in MAILERS
 

@@ -1,4 +1,4 @@
-"""The attributes that mail providers' packages put on messages: any values, of which JSON knows only a few types."""
+"""Serializes the extra attributes that mail providers' packages set on messages, including types that JSON lacks."""
 
 import base64
 import inspect
@@ -15,7 +15,7 @@ from django.utils.functional import Promise
 
 from postroom.errors import WrongPayload
 
-# By its name: a type, what JSON gets, and how to make an equal value from that.
+# For each type tag: the type, a function that encodes a value as JSON, and one that decodes it.
 _TYPES: Final[dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]]] = {
     "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
     "date": (date, date.isoformat, date.fromisoformat),
@@ -32,23 +32,27 @@ _TYPES: Final[dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]]
         lambda its: {unpack(key): unpack(value) for key, value in its},
     ),
 }
-_PLAIN: Final = (NoneType, bool, int, float, str, list, dict)
-_MARK: Final = "!"  # {"!date": "2027-03-01"}
+_JSON_TYPES: Final = (NoneType, bool, int, float, str, list, dict)
+_TAG_PREFIX: Final = "!"  # {"!date": "2027-03-01"}
 
 
-def attributes(message: EmailMessage) -> dict[str, Any]:
-    """Attributes that Django does not know, packed. Raises WrongPayload if one cannot go into a queue."""
-    given = {name: value for name, value in vars(message).items() if name not in _known() and name[0] != "_"}
+def extra_attributes(message: EmailMessage) -> dict[str, Any]:
+    """Returns the message's public attributes that Django does not define, each encoded by ``pack``.
+
+    An attribute that cannot be encoded raises WrongPayload if a provider may need it, and is left out otherwise."""
+    given = {
+        name: value for name, value in vars(message).items() if name not in _django_attributes() and name[0] != "_"
+    }
     kind: Any = type(message)
-    of_class = _of_class(kind)
+    defaults = _default_attribute_types(kind)
     found = {}
-    for name in given.keys() | of_class.keys():
+    for name in given.keys() | defaults.keys():
         try:
             found[name] = pack(getattr(message, name))
         except Exception as error:  # noqa: BLE001 - a property may raise anything
-            # Only what a provider may need must arrive. The rest are marks for "not set", places for the provider's
-            # answer, and what the class itself has worked with, such as the request.
-            if name in given and of_class.get(name) not in (type(given[name]), *_PLAIN):
+            # Only values that a provider may need are required. The others are sentinels for "not set", placeholders
+            # for the provider's response, and the class's own working data, such as the request.
+            if name in given and defaults.get(name) not in (type(given[name]), *_JSON_TYPES):
                 raise WrongPayload(
                     f"the mail {str(message.subject)!r} cannot go into a queue, because its attribute {name!r} has"
                     f" {error}: use text, numbers, times, lists and dictionaries"
@@ -57,13 +61,14 @@ def attributes(message: EmailMessage) -> dict[str, Any]:
 
 
 @cache
-def _known() -> frozenset[str]:
+def _django_attributes() -> frozenset[str]:
+    """Returns the names of the instance attributes of Django's own messages."""
     return frozenset(vars(EmailMultiAlternatives()))
 
 
 @cache
-def _of_class(kind: type) -> dict[str, type]:
-    """The attributes that every message of this class has, beside Django's, with the types of their values."""
+def _default_attribute_types(kind: type) -> dict[str, type]:
+    """Returns the public attributes that a message class adds to Django's, with the types of their default values."""
     found: dict[str, type] = {}
     for base in reversed(kind.__mro__):
         if issubclass(EmailMultiAlternatives, base):
@@ -73,11 +78,12 @@ def _of_class(kind: type) -> dict[str, type]:
             found |= {name: type(value) for name, value in vars(base()).items()}
         except Exception:  # noqa: BLE001, S112 - it may need arguments that its bases do not need
             continue
-    return {name: each for name, each in found.items() if name not in _known() and name[0] != "_"}
+    return {name: each for name, each in found.items() if name not in _django_attributes() and name[0] != "_"}
 
 
 def pack(value: Any) -> Any:
-    """JSON from which ``unpack`` makes an equal value. Raises TypeError if it is of another type."""
+    """Encodes a value as JSON data that ``unpack`` restores, with a type tag for types that JSON lacks. Raises
+    TypeError for an unsupported type."""
     match value:
         case None | bool():
             return value
@@ -87,34 +93,39 @@ def pack(value: Any) -> Any:
             return str.__str__(value if isinstance(value, str) else str(value))
         case list():
             return [pack(each) for each in value]
-        case dict() if all(isinstance(key, str) and not key.startswith(_MARK) for key in value):
+        case dict() if all(isinstance(key, str) and not key.startswith(_TAG_PREFIX) for key in value):
             return {str.__str__(key): pack(each) for key, each in value.items()}
     for name, (kind, write, _) in _TYPES.items():
         if isinstance(value, kind):
-            return {f"{_MARK}{name}": write(value)}
+            return {f"{_TAG_PREFIX}{name}": write(value)}
     raise TypeError(f"an object of the type {type(value).__name__}")
 
 
 def unpack(packed: Any) -> Any:
-    """The value of which ``pack`` has made this."""
+    """Decodes a value that ``pack`` has encoded."""
     if isinstance(packed, list):
         return [unpack(each) for each in packed]
     if not isinstance(packed, dict):
         return packed
     name = next(iter(packed), "")
-    if name.startswith(_MARK):
-        _, _, read = _TYPES[name.removeprefix(_MARK)]
+    if name.startswith(_TAG_PREFIX):
+        _, _, read = _TYPES[name.removeprefix(_TAG_PREFIX)]
         return read(packed[name])
     return {key: unpack(each) for key, each in packed.items()}
 
 
-def plain(packed: Any) -> Any:
-    """What ``pack`` has made, but without types, for workers that do not know them yet."""
+def strip_type_tags(packed: Any) -> Any:
+    """Returns a value that ``pack`` has encoded, without its type tags. Workers of release 9828227 do not understand
+    the tags, and read only this form."""
     if isinstance(packed, list):
-        return [plain(each) for each in packed]
+        return [strip_type_tags(each) for each in packed]
     if not isinstance(packed, dict):
         return packed
     name = next(iter(packed), "")
-    if name == f"{_MARK}dict":
-        return {str(plain(key)): plain(each) for key, each in packed[name]}
-    return plain(packed[name]) if name.startswith(_MARK) else {key: plain(each) for key, each in packed.items()}
+    if name == f"{_TAG_PREFIX}dict":
+        return {str(strip_type_tags(key)): strip_type_tags(each) for key, each in packed[name]}
+    return (
+        strip_type_tags(packed[name])
+        if name.startswith(_TAG_PREFIX)
+        else {key: strip_type_tags(each) for key, each in packed.items()}
+    )

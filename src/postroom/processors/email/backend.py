@@ -21,27 +21,29 @@ from django.db import DatabaseError, transaction
 from postroom import queue_json_publish_many
 from postroom.errors import PostroomError
 
-from .attributes import attributes, pack, plain
+from .attributes import extra_attributes, pack, strip_type_tags
 from .queues import Attachment, Mail, bulk_emails, emails
-from .sending import backend_class, speaks_smtp
-from .smtp import address_of, as_sent
+from .sending import backend_class, is_plain_smtp
+from .smtp import address_of, render_for_smtp
 
-LARGEST = emails.max_bytes - 1000
-"""Bytes of JSON. Larger mails are stored in the database."""
+MAX_INLINE_BYTES = emails.max_bytes - 1000
+"""The largest mail, as JSON, that is sent in its event. Larger mails are stored in the database."""
 
-BULK = 10
-"""If more mails are sent together, they go to a queue of their own."""
+BULK_THRESHOLD = 10
+"""If more mails than this are sent together, they go to the bulk queue."""
 
 _LINE_BREAK = re.compile(r"[\n\r\v\f\x1c-\x1e]")  # Python's headers begin a new line after each of these
-_SUBTYPES = ("content_subtype", "mixed_subtype", "alternative_subtype", "encoding")
-_PREPARING = ("attach", "attach_alternative", "attach_file", "body_contains", "get_connection", "send")
+_MIME_ATTRIBUTES = ("content_subtype", "mixed_subtype", "alternative_subtype", "encoding")
+_NON_RENDERING_METHODS = ("attach", "attach_alternative", "attach_file", "body_contains", "get_connection", "send")
 
 
 class EmailBackend(BaseEmailBackend):
-    """Returns as soon as the events are published. Inside a transaction they are part of it, except with
-    ``fail_silently`` and from a handler of the log: reports of errors must arrive even if it is rolled back.
+    """An email backend that publishes each mail as an event, which a worker sends.
 
-    ``mailer``: the name in Django's ``MAILERS`` of the one that the worker sends with."""
+    Inside a transaction, the events are part of it. The exceptions are ``fail_silently`` and mails from a logging
+    handler, because error reports must arrive even after a rollback.
+
+    ``mailer`` is the alias in Django's ``MAILERS`` that the worker sends with."""
 
     def __init__(self, fail_silently: bool = False, mailer: str = "", **kwargs: Any) -> None:
         super().__init__(**kwargs)
@@ -49,10 +51,10 @@ class EmailBackend(BaseEmailBackend):
         self._mailer = mailer
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
-        """Returns the number of mails. Raises PostroomError if they cannot be published, unless ``fail_silently``.
-        Raises Django's error if a header has several lines."""
-        mails = [_mail(message, self._mailer) for message in email_messages if message.recipients()]
-        silently = self.fail_silently or _is_logging()
+        """Publishes the messages that have recipients, and returns their number. Raises PostroomError if they cannot
+        be published, unless ``fail_silently`` is set. Raises Django's error if a header contains a line break."""
+        mails = [_to_payload(message, self._mailer) for message in email_messages if message.recipients()]
+        silently = self.fail_silently or _in_logging_handler()
         try:
             publish(mails, outbox=not silently)
         except (PostroomError, DatabaseError):
@@ -62,24 +64,25 @@ class EmailBackend(BaseEmailBackend):
         return len(mails)
 
 
-def _is_logging() -> bool:
-    """Whether a handler of the log sends this, such as Django's for ``ADMINS``. With ``MAILERS`` it cannot say
-    ``fail_silently``."""
+def _in_logging_handler() -> bool:
+    """Returns whether the caller is a logging handler, such as Django's for ``ADMINS``. With ``MAILERS``, such a
+    handler cannot pass ``fail_silently``."""
     return any(frame.f_code is logging.Handler.handle.__code__ for frame, _ in walk_stack(sys._getframe()))
 
 
 def publish(mails: list[Mail], outbox: bool = True) -> None:
-    """Publishes them in one go. Large ones are stored in the database, so they are always part of the transaction."""
-    queue = bulk_emails if len(mails) > BULK else emails
+    """Publishes the mails in one batch. If one is too large for an event, it is stored in the database, and the batch
+    is then part of the transaction regardless of ``outbox``."""
+    queue = bulk_emails if len(mails) > BULK_THRESHOLD else emails
     sizes = [len(msgspec.json.encode(mail)) for mail in mails]
-    if all(size <= LARGEST for size in sizes):
+    if all(size <= MAX_INLINE_BYTES for size in sizes):
         queue_json_publish_many(queue, mails, outbox=outbox)
         return
-    from .models import StoredMail  # not at the top, because Django imports this package before it allows models
+    from .models import StoredMail  # imported late: Django imports this package before models can be loaded
 
     with transaction.atomic():
         for number, mail in enumerate(mails):
-            if sizes[number] > LARGEST:
+            if sizes[number] > MAX_INLINE_BYTES:
                 to = [*mail.to, *mail.cc, *mail.bcc]
                 recipient = address_of(to[0]) if len(to) == 1 else ""
                 stored = StoredMail.objects.create(content=msgspec.json.encode(mail), recipient=recipient)
@@ -87,33 +90,34 @@ def publish(mails: list[Mail], outbox: bool = True) -> None:
         queue_json_publish_many(queue, mails)
 
 
-def _mail(message: EmailMessage, mailer: str) -> Mail:
-    headers = {name: _text(value) for name, value in message.extra_headers.items()}
+def _to_payload(message: EmailMessage, mailer: str) -> Mail:
+    """Converts a Django message to the payload of its event, and assigns its Message-ID and date."""
+    headers = {name: _to_str(value) for name, value in message.extra_headers.items()}
     addresses = (message.to, message.cc, message.bcc, message.reply_to)
-    to, cc, bcc, reply_to = ([_text(address) for address in each if address] for each in addresses)
+    to, cc, bcc, reply_to = ([_to_str(address) for address in each if address] for each in addresses)
     mail = Mail(
         next((value for name, value in headers.items() if name.lower() == "message-id"), "")
         or make_msgid(domain=str(DNS_NAME)),
         formatdate(localtime=settings.EMAIL_USE_LOCALTIME),
-        _text(message.subject),
-        _text(message.body),
-        _text(message.from_email),
+        _to_str(message.subject),
+        _to_str(message.body),
+        _to_str(message.from_email),
         to,
         cc,
         bcc,
         reply_to,
         headers,
-        [(_text(content), kind) for content, kind in getattr(message, "alternatives", ())],
-        [_attachment(each) for each in message.attachments],
+        [(_to_str(content), kind) for content, kind in getattr(message, "alternatives", ())],
+        [_to_attachment(each) for each in message.attachments],
         mailer=mailer,
     )
     if _LINE_BREAK.search("".join((mail.subject, mail.sender, *to, *cc, *reply_to, *headers.values()))):
-        as_sent(message)  # raises Django's error
+        render_for_smtp(message)  # raises Django's error
     kind: Any = type(message)
-    if _is_built_by(kind) or not isinstance(message.encoding, str | None):
-        _, mail.only, mail.whole = as_sent(message)
-    packed = _options(message, mailer)
-    mail.options = {name: plain(value) for name, value in packed.items()}
+    if _has_custom_rendering(kind) or not isinstance(message.encoding, str | None):
+        _, mail.only, mail.whole = render_for_smtp(message)
+    packed = _packed_options(message, mailer)
+    mail.options = {name: strip_type_tags(value) for name, value in packed.items()}
     mail.typed = {name: value for name, value in packed.items() if value != mail.options[name]}
     if any(isinstance(content, bytes) for content, _ in getattr(message, "alternatives", ())):
         mail.typed["alternatives"] = pack([tuple(each) for each in message.alternatives])  # type: ignore[attr-defined]
@@ -121,10 +125,10 @@ def _mail(message: EmailMessage, mailer: str) -> Mail:
 
 
 @cache
-def _is_built_by(kind: type) -> bool:
-    """Whether this class writes the mail in its own way, by replacing one of Django's methods for it."""
+def _has_custom_rendering(kind: type) -> bool:
+    """Returns whether a message class overrides one of Django's methods that build the MIME message."""
     return any(
-        name in dir(EmailMultiAlternatives) and name not in _PREPARING and inspect.isroutine(value)
+        name in dir(EmailMultiAlternatives) and name not in _NON_RENDERING_METHODS and inspect.isroutine(value)
         for base in kind.__mro__
         if not issubclass(EmailMultiAlternatives, base)
         for name, value in vars(base).items()
@@ -132,12 +136,13 @@ def _is_built_by(kind: type) -> bool:
     )
 
 
-def _text(value: object) -> str:
-    """Text, also from a lazy translation. It is no subclass of ``str``, as Django's templates return it."""
+def _to_str(value: object) -> str:
+    """Converts a value, such as a lazy translation or a SafeString, to exactly ``str``. None becomes ""."""
     return "" if value is None else str.__str__(value if isinstance(value, str) else str(value))
 
 
-def _attachment(attached: Any) -> Attachment:
+def _to_attachment(attached: Any) -> Attachment:
+    """Converts an item of ``EmailMessage.attachments`` to its payload."""
     if isinstance(attached, Message):  # with headers of its own, such as Content-ID
         return Attachment(part=attached.as_bytes())
     name, content, kind = attached
@@ -146,23 +151,26 @@ def _attachment(attached: Any) -> Attachment:
     if isinstance(content, Message):
         content = content.as_bytes()
     if isinstance(content, str):
-        return Attachment(name, kind, text=_text(content))
+        return Attachment(name, kind, text=_to_str(content))
     return Attachment(name, kind, data=bytes(content or b""))
 
 
-def _options(message: EmailMessage, mailer: str) -> dict[str, Any]:
-    """The message's further attributes, packed. Backends of mail providers also read some that Django does not know,
-    and some of its own without a value, which then come from a template."""
-    options = {name: getattr(message, name, None) for name in _SUBTYPES}
+def _packed_options(message: EmailMessage, mailer: str) -> dict[str, Any]:
+    """Returns the message's attributes that have no field in ``Mail``, encoded by ``pack``.
+
+    For SMTP, these are only the MIME subtypes and the encoding. Providers' backends also get the attributes that
+    Django does not define, headers that are not text, and which of subject, body and sender are None, because they
+    fill those from a template."""
+    options = {name: getattr(message, name, None) for name in _MIME_ATTRIBUTES}
     options = {
         name: value
         for name, value in options.items()
         if isinstance(value, str) and value != getattr(EmailMultiAlternatives, name, None)
     }
     with suppress(KeyError, ImportError):  # the mail waits until the settings are corrected
-        if speaks_smtp(backend_class(mailer)):
+        if is_plain_smtp(backend_class(mailer)):
             return options
     options |= {name: None for name in ("subject", "body", "from_email") if getattr(message, name) is None}
     if not all(isinstance(value, str) for value in message.extra_headers.values()):
         options["extra_headers"] = pack(dict(message.extra_headers))
-    return options | attributes(message)
+    return options | extra_attributes(message)

@@ -1,4 +1,4 @@
-"""The system check: whether the workers have a backend to send with."""
+"""The system check that the workers have a backend to send with."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,37 +10,39 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from .backend import EmailBackend
-from .sending import SMTP, backend_class, create_backend, has_mailers, name_of, speaks_smtp
+from .sending import SMTP, backend_class, create_backend, has_mailers, is_plain_smtp, mailer_alias
 
 
 @checks.register
 def check_backends(app_configs: Any = None, **kwargs: Any) -> list[checks.CheckMessage]:
-    """If there is none, mails wait in the queue."""
+    """Reports an error (postroom.E010) for each backend that the workers cannot send with. Its mails would wait in
+    the queue."""
     hint = (
         'Add it to MAILERS, with the real mail server. Without EMAIL_QUEUE_BACKEND its name is "smtp".'
         if has_mailers()
         else "EMAIL_QUEUE_BACKEND names the backend that really sends the mails. Correct it, or remove it."
     )
-    return [checks.Error(what, hint=hint, id="postroom.E010") for what in dict.fromkeys(_faults())]
+    return [checks.Error(what, hint=hint, id="postroom.E010") for what in dict.fromkeys(_backend_errors())]
 
 
-def _faults() -> Iterator[str]:
-    for mailer in _used():
-        name = name_of(mailer)
+def _backend_errors() -> Iterator[str]:
+    """Yields a message for each mailer that does not exist, is misconfigured, or would queue the mails again."""
+    for mailer in _target_mailers():
+        name = mailer_alias(mailer)
         try:
             kind = backend_class(mailer)
             if issubclass(kind, EmailBackend):
                 yield f"Workers send mails with {name!r}, which puts them into the queue again."
-            elif has_mailers() and speaks_smtp(kind):
-                create_backend(mailer)  # others may need keys that only a worker's machine has
+            elif has_mailers() and is_plain_smtp(kind):
+                create_backend(mailer)  # only SMTP: other backends may need keys that only workers have
         except KeyError:
             yield f"Workers send mails with the mailer {name!r}, which does not exist."
         except (ImportError, ImproperlyConfigured) as error:
             yield f"Workers cannot send mails with {name!r}: {error}"
 
 
-def _used() -> Iterator[str]:
-    """The mailers that mails in the queue name."""
+def _target_mailers() -> Iterator[str]:
+    """Yields the ``mailer`` option of each configured Postroom backend, or "" where it has none."""
     for mailer in settings.MAILERS.values() if has_mailers() else [{"BACKEND": settings.EMAIL_BACKEND}]:
         with suppress(ImportError):  # Django reports it with the first mail
             if issubclass(import_string(mailer.get("BACKEND", SMTP)), EmailBackend):

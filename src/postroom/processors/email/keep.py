@@ -1,4 +1,4 @@
-"""How long large mails are kept, and forgetting a person."""
+"""Deletes expired large mails, and what is stored about a person."""
 
 from datetime import timedelta
 from typing import Any
@@ -13,21 +13,21 @@ from postroom.processors.users import email_of
 from .models import StoredMail, Unsubscribed
 from .smtp import address_of
 
-KEEP = 30 * 86400.0
-"""Seconds, by default. So long, the dead letters of large mails can be requeued."""
+DEFAULT_RETENTION = 30 * 86400.0
+"""The default of EMAIL_QUEUE_KEEP: seconds for which a large mail is stored, and its dead letter can be requeued."""
 
 
 def forget(user: Any) -> None:
-    """Deletes what is stored about a user, or about an address: what they unsubscribed from, and large mails to them
-    alone."""
+    """Deletes the unsubscriptions of a user (or address), and the stored large mails that have no other recipient."""
     address = address_of(email_of(user))
-    if address:  # without one, these would be all mails to several people
+    if address:  # an empty address would match all mails with several recipients
         Unsubscribed.objects.filter(address=address).delete()
         StoredMail.objects.filter(recipient=address).delete()
 
 
 def erase(value: Value, delete: bool) -> int:
-    """Counts or deletes the large mails that contain the value, and what this address has unsubscribed from."""
+    """Returns the number of stored large mails and unsubscriptions that contain the value, and deletes them if
+    ``delete`` is true."""
     return erase_rows(StoredMail, "content", value, delete) + erase_rows(
         Unsubscribed, "address", Value(value.plain), delete
     )
@@ -35,5 +35,5 @@ def erase(value: Value, delete: bool) -> int:
 
 def delete_old() -> None:
     """Deletes large mails that are older than ``EMAIL_QUEUE_KEEP``. The workers call it each hour."""
-    keep = timedelta(seconds=getattr(settings, "EMAIL_QUEUE_KEEP", KEEP))
+    keep = timedelta(seconds=getattr(settings, "EMAIL_QUEUE_KEEP", DEFAULT_RETENTION))
     StoredMail.objects.filter(created__lt=timezone.now() - keep).delete()

@@ -1,10 +1,10 @@
-"""What does not fit into events, and who wants no more notifications."""
+"""Mails that are too large for an event, and unsubscriptions from notifications."""
 
 from django.db import models
 
 
 class StoredMail(models.Model):
-    """A mail that is too large for an event. When it has been sent, its content is empty."""
+    """A mail that is too large for an event. Its content is cleared when it has been sent."""
 
     content = models.BinaryField()
     recipient = models.CharField(max_length=320, blank=True)  # lower case; empty if there are several
@@ -15,7 +15,7 @@ class StoredMail(models.Model):
 
 
 class Unsubscribed(models.Model):
-    """An address that wants no more notifications of this kind."""
+    """An address that has unsubscribed from one kind of notification."""
 
     address = models.CharField(max_length=320)  # lower case
     kind = models.CharField(max_length=50)

@@ -1,4 +1,4 @@
-"""Notifications that people can stop with one click (RFC 8058)."""
+"""Notification mails with one-click unsubscribe (RFC 8058)."""
 
 from collections.abc import Iterable
 
@@ -14,9 +14,9 @@ _SALT = "postroom.processors.email"
 
 
 def send_notifications(messages: Iterable[EmailMessage], kind: str) -> int:
-    """Sends mails, each to one person, who can end mails of this ``kind`` ("mentions", for example) with one click.
-    Leaves out those who have done so. Returns how many it has sent. Raises ValueError if a message does not have
-    exactly one recipient."""
+    """Sends the messages with headers for unsubscribing from this ``kind`` (such as "mentions") with one click, and
+    returns how many were sent. Recipients who have unsubscribed are skipped. Raises ValueError unless each message
+    has exactly one recipient."""
     by_address: list[tuple[str, EmailMessage]] = []
     for message in messages:
         if len(message.recipients()) != 1:
@@ -32,12 +32,13 @@ def send_notifications(messages: Iterable[EmailMessage], kind: str) -> int:
                 "List-Unsubscribe-Post": "List-Unsubscribe=One-Click",
             }
             wanted.append(message)
-    connection = mail.mailers.default if hasattr(mail, "mailers") else mail.get_connection()  # since and before 6.1
+    # ``mailers`` is new in Django 6.1.
+    connection = mail.mailers.default if hasattr(mail, "mailers") else mail.get_connection()
     return connection.send_messages(wanted) or 0
 
 
 def unsubscribe_link(address: str, kind: str) -> str:
-    """The page where this address can end mails of this kind. Put the link into the mail's text too."""
+    """Returns the signed URL at which the address can unsubscribe from this kind. Put it into the mail's text too."""
     page = getattr(settings, "EMAIL_UNSUBSCRIBE_URL", None)
     if page is None:
         raise ImproperlyConfigured(
@@ -47,21 +48,22 @@ def unsubscribe_link(address: str, kind: str) -> str:
 
 
 def read_token(token: str) -> tuple[str, str]:
-    """The address and the kind of a link. Raises ``signing.BadSignature`` if somebody has changed it."""
+    """Returns the address and the kind in the token of an unsubscribe link. Raises ``signing.BadSignature`` if the
+    token was altered."""
     address, kind = signing.loads(token, salt=_SALT)
     return address, kind
 
 
 def unsubscribe(address: str, kind: str) -> None:
-    """The address gets no more notifications of this kind."""
+    """Unsubscribes the address from notifications of this kind."""
     Unsubscribed.objects.get_or_create(address=address_of(address), kind=kind)
 
 
 def subscribe(address: str, kind: str) -> None:
-    """The address gets notifications of this kind again."""
+    """Subscribes the address to notifications of this kind again."""
     Unsubscribed.objects.filter(address=address_of(address), kind=kind).delete()
 
 
 def is_subscribed(address: str, kind: str) -> bool:
-    """Whether the address gets notifications of this kind: yes, until somebody unsubscribes it."""
+    """Returns whether the address gets notifications of this kind, which it does until it is unsubscribed."""
     return not Unsubscribed.objects.filter(address=address_of(address), kind=kind).exists()

@@ -1,4 +1,4 @@
-"""A mail on its way."""
+"""The queues of outgoing mail, and their payload."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -8,7 +8,7 @@ from postroom import Queue
 
 @dataclass
 class Attachment:
-    """A file with ``text`` or ``data``, or a whole MIME ``part``."""
+    """An attached file, whose content is ``text`` or ``data``, or a complete MIME ``part``."""
 
     name: str | None = None
     type: str | None = None
@@ -19,15 +19,15 @@ class Attachment:
 
 @dataclass
 class Mail:
-    """The fields of Django's EmailMessage. The worker builds the mail from them, because that is slow.
+    """The fields of Django's EmailMessage. The MIME message is built in the worker, because building it is slow.
 
-    ``options`` are further attributes of the message, such as ``content_subtype``. ``typed`` has those of them that
-    JSON would change, as ``attributes.pack`` writes them. ``whole`` is the complete mail, if its class builds it in
-    its own way. ``only``: the mail goes to these recipients, and not to all. ``mailer`` is the one to send it with,
-    unless it is the usual one.
+    ``options`` holds further attributes of the message, such as ``content_subtype``, as plain JSON. Those whose type
+    JSON would lose are also in ``typed``, encoded by ``attributes.pack``; workers of release 9828227 read only
+    ``options``. ``whole`` is the rendered message, if its class builds it in its own way. ``only``, if not empty,
+    restricts delivery to these recipients. ``mailer`` is the alias to send with, or "" for the default.
 
-    If the mail is too large for an event, ``stored`` is the key of a ``StoredMail`` that has all this. The event then
-    has only the subject and the first recipients, so that people recognise a dead letter."""
+    If the mail is too large for an event, ``stored`` is the primary key of the ``StoredMail`` that holds it. The
+    event then has only the subject and the first recipients, so that a dead letter can be recognized."""
 
     message_id: str
     date: str = ""
@@ -49,10 +49,11 @@ class Mail:
     mailer: str = ""
 
 
-# Five days, as mail servers try (RFC 5321, section 4.5.4.1): the pauses grow to an hour, half an hour on average.
-ATTEMPTS = 250
+# Retries last five days, as those of mail servers do (RFC 5321, section 4.5.4.1). The backoff grows to an hour, and
+# averages half an hour.
+MAX_ATTEMPTS = 250
 
-emails = Queue("email", Mail, max_attempts=ATTEMPTS, backoff=30)
+emails = Queue("email", Mail, max_attempts=MAX_ATTEMPTS, backoff=30)
 
-# Mails that are sent together, so that a password reset does not wait behind thousands of them.
-bulk_emails = Queue("email_bulk", Mail, max_attempts=ATTEMPTS, backoff=30)
+# Mails that are sent together have their own queue, so that a password reset does not wait behind them.
+bulk_emails = Queue("email_bulk", Mail, max_attempts=MAX_ATTEMPTS, backoff=30)

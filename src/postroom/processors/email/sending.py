@@ -1,4 +1,4 @@
-"""The backends that the workers send with: of Django's ``MAILERS``, or the one that ``EMAIL_QUEUE_BACKEND`` names."""
+"""Finds the backend that a worker sends with, in Django's ``MAILERS`` or in ``EMAIL_QUEUE_BACKEND``."""
 
 from typing import Any, Final
 
@@ -11,29 +11,33 @@ SMTP: Final = "django.core.mail.backends.smtp.EmailBackend"
 
 
 def has_mailers() -> bool:
-    """Whether the project has the setting ``MAILERS``, which came with Django 6.1."""
+    """Returns whether the project has the setting ``MAILERS``, which is new in Django 6.1."""
     return hasattr(settings, "MAILERS")
 
 
-def name_of(mailer: str) -> str:
-    """The name in ``MAILERS``. ``mailer``: as a mail names it; empty for the usual one."""
+def mailer_alias(mailer: str) -> str:
+    """Returns the alias in ``MAILERS`` for a mail's ``mailer``. For "", that is EMAIL_QUEUE_BACKEND or else
+    "smtp"."""
     return mailer or getattr(settings, "EMAIL_QUEUE_BACKEND", None) or "smtp"
 
 
 def backend_class(mailer: str) -> Any:
-    """Raises KeyError if there is no such mailer, and ImportError if its class cannot be imported."""
+    """Returns the class of the mailer's backend. Raises KeyError if there is no such mailer, and ImportError if the
+    class cannot be imported."""
     if has_mailers():
-        return import_string(settings.MAILERS[name_of(mailer)].get("BACKEND", SMTP))
+        return import_string(settings.MAILERS[mailer_alias(mailer)].get("BACKEND", SMTP))
     return import_string(getattr(settings, "EMAIL_QUEUE_BACKEND", None) or SMTP)
 
 
 def create_backend(mailer: str) -> Any:
-    """A new one, which opens no connection yet. Raises Django's error if there is no such mailer."""
-    return mail.mailers[name_of(mailer)] if has_mailers() else backend_class(mailer)()
+    """Returns a new backend for the mailer, without opening a connection. Raises Django's error if there is no such
+    mailer."""
+    return mail.mailers[mailer_alias(mailer)] if has_mailers() else backend_class(mailer)()
 
 
-def speaks_smtp(kind: type) -> bool:
-    """Whether it does no more than Django's backend for SMTP, so that a worker can speak to the server itself. Those
-    that send in their own way get the message, with all its attributes."""
+def is_plain_smtp(kind: type) -> bool:
+    """Returns whether a backend class sends with the unchanged methods of Django's SMTP backend.
+
+    If so, the worker talks to the server itself. Any other backend is given the message with all its attributes."""
     own = (getattr(kind, name, None) for name in ("send_messages", "_send"))
     return tuple(own) == (SMTPBackend.send_messages, SMTPBackend._send)  # type: ignore[attr-defined]

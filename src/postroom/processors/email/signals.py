@@ -1,12 +1,12 @@
-"""What happened to a mail. The worker sends these signals, so connect your functions in a module ``workers.py``. What
-they raise is logged, and does not affect the mail."""
+"""The signals that report the outcome of a mail. The worker sends them, so connect your receivers in a module
+``workers.py``. An exception in a receiver is logged, and does not affect the mail."""
 
 from django.dispatch import Signal
 
 mail_sent = Signal()
-"""The mail server has accepted the mail: ``recipient`` (its address) and ``message_id``. Sent once for each
-recipient, or twice if a process is killed."""
+"""Sent for each recipient that the mail server has accepted, with ``recipient`` (the address) and ``message_id``. It
+can be sent twice if a process is killed."""
 
 mail_refused = Signal()
-"""The mail is given up, and becomes a dead letter: ``recipient``, ``message_id``, and the mail server's words or the
-last error as ``reason``."""
+"""Sent for each recipient when the mail becomes a dead letter, with ``recipient``, ``message_id`` and ``reason`` (the
+mail server's reply or the last error)."""

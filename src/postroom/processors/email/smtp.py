@@ -1,4 +1,4 @@
-"""Sends mails over one SMTP connection, and turns the server's answers into what happens next."""
+"""Sends mails over one SMTP connection, and classifies the server's errors as permanent or temporary."""
 
 import smtplib
 from email.utils import parseaddr
@@ -9,27 +9,27 @@ from django.core.mail.backends.smtp import EmailBackend as SMTPBackend
 
 from postroom import Bury
 
-SILENCE = 60.0
-"""Seconds that the server may take for an answer, unless Django's settings say something else."""
+DEFAULT_TIMEOUT = 60.0
+"""Seconds that the server may take to reply, unless Django's settings give a timeout."""
 
-_SERVER_WANTS_LOGIN = 530  # or TLS. So the settings are wrong, and not the mail
+_AUTHENTICATION_REQUIRED = 530  # or TLS required: the settings are at fault, and not the mail
 
 
 def address_of(mailbox: str) -> str:
-    """The address in ``Ada <Ada@example.com>``, in lower case."""
+    """Returns the address in a mailbox such as ``Ada <Ada@example.com>``, in lower case."""
     return parseaddr(mailbox)[1].lower()
 
 
-def as_sent(message: EmailMessage) -> tuple[str, list[str], bytes]:
-    """The sender's address, those of the recipients, and the mail, exactly as Django would give them to the server.
-    Raises ValueError if the message is malformed."""
-    recorder = _Recorder()
+def render_for_smtp(message: EmailMessage) -> tuple[str, list[str], bytes]:
+    """Returns the envelope sender, the envelope recipients and the content, exactly as Django would send them to the
+    server. Raises ValueError if the message is malformed."""
+    recorder = _RecordingBackend()
     recorder.send_messages([message])
     return recorder.sent
 
 
-class _Recorder(SMTPBackend):
-    """Django's backend, with itself as the connection."""
+class _RecordingBackend(SMTPBackend):
+    """An SMTP backend that acts as its own connection, and stores the mail in ``sent`` instead of sending it."""
 
     sent: tuple[str, list[str], bytes]
 
@@ -39,7 +39,7 @@ class _Recorder(SMTPBackend):
         self.connection: Any = self
 
     def sendmail(self, sender: str, recipients: list[str], content: bytes) -> None:
-        # Before Django 6 the addresses can have names.
+        # Before Django 6, the addresses can include display names.
         self.sent = parseaddr(sender)[1], [parseaddr(recipient)[1] for recipient in recipients], content
 
 
@@ -49,14 +49,17 @@ class Session:
     def __init__(self, backend: SMTPBackend) -> None:
         self._backend: Any = backend
         if backend.timeout is None:
-            self._backend.timeout = SILENCE
+            self._backend.timeout = DEFAULT_TIMEOUT
 
     def close(self) -> None:
         self._backend.close()
 
     def send(self, sender: str, recipients: list[str], content: bytes) -> list[str]:
-        """Returns those of several recipients that the server refuses, for good or for now. Raises Bury if it refuses
-        the mail for good (5xx), SMTPResponseException if only for now, and other errors if the connection fails."""
+        """Sends a mail, and returns the recipients that the server refused, permanently or temporarily, if there are
+        several.
+
+        If the mail itself or its only recipient is refused, this raises Bury for a permanent error (5xx except 530)
+        and SMTPResponseException otherwise. Connection errors are passed on."""
         self._connect()
         try:
             return list(self._backend.connection.sendmail(sender, recipients, content))
@@ -66,16 +69,18 @@ class Session:
             code, answer = error.recipients[recipients[0]]
         except smtplib.SMTPResponseException as error:
             code, answer = error.smtp_code, error.smtp_error  # type: ignore[assignment] # it is bytes here
-        except BaseException:  # also the time limit
-            self._hang_up()
+        except BaseException:  # including the worker's time limit
+            self._abort()
             raise
-        words = answer.decode("utf-8", "replace")
-        if code >= 500 and code != _SERVER_WANTS_LOGIN:
-            raise Bury(f"the mail server refused it: {code} {words}")
-        raise smtplib.SMTPResponseException(code, words)
+        reply_text = answer.decode("utf-8", "replace")
+        if code >= 500 and code != _AUTHENTICATION_REQUIRED:
+            raise Bury(f"the mail server refused it: {code} {reply_text}")
+        raise smtplib.SMTPResponseException(code, reply_text)
 
     def _connect(self) -> None:
-        """Servers close idle connections. If we noticed that only while sending, we could not know whether the mail
+        """Opens the connection, or checks the open one with NOOP and reopens it if necessary.
+
+        Servers close idle connections. If that were noticed only while sending, it would be unknown whether the mail
         was sent."""
         if self._backend.connection is not None:
             try:
@@ -83,17 +88,17 @@ class Session:
             except (OSError, smtplib.SMTPException):
                 alive = False
             if not alive:
-                self._hang_up()
+                self._abort()
         try:
             self._backend.open()
-        except BaseException as error:  # the next mail must not go out on a connection without a login
-            self._hang_up()
+        except BaseException as error:  # the next mail must not use an unauthenticated connection
+            self._abort()
             if isinstance(error, OSError) and not isinstance(error, smtplib.SMTPException) and error.errno:
-                error.filename = f"{self._backend.host}:{self._backend.port}"  # so its text says which server
+                error.filename = f"{self._backend.host}:{self._backend.port}"  # makes the message name the server
             raise
 
-    def _hang_up(self) -> None:
-        """Closes the connection at once. SMTP's QUIT would wait for the server, which may not answer."""
+    def _abort(self) -> None:
+        """Closes the connection without sending QUIT, which would wait for a server that may not reply."""
         connection, self._backend.connection = self._backend.connection, None
         if connection is not None:
             connection.close()

@@ -1,4 +1,4 @@
-"""``path("unsubscribe/", include("postroom.processors.email.urls"))``."""
+"""The URL of the unsubscribe page: ``path("unsubscribe/", include("postroom.processors.email.urls"))``."""
 
 from django.urls import path
 

@@ -1,4 +1,4 @@
-"""The page that the link in a notification opens."""
+"""The page that an unsubscribe link opens."""
 
 from django.contrib.auth.decorators import login_not_required
 from django.core.signing import BadSignature
@@ -10,11 +10,12 @@ from django.views.decorators.http import require_http_methods
 from .notifications import read_token, subscribe, unsubscribe
 
 
-@csrf_exempt  # mail programs send the POST too. The signed token is the permission
+@csrf_exempt  # mail clients send the POST too; the signed token authorizes it
 @login_not_required
 @require_http_methods(["GET", "POST"])
 def unsubscribe_page(request: HttpRequest) -> HttpResponse:
-    """A GET only asks, because programs that check mails open every link. Mail programs send the POST at once."""
+    """Unsubscribes the token's address on POST, or subscribes it again if the form says so. GET only asks for
+    confirmation, because mail scanners open every link. Mail clients send the POST directly."""
     try:
         address, kind = read_token(request.GET.get("token", ""))
     except BadSignature:
@@ -24,5 +25,5 @@ def unsubscribe_page(request: HttpRequest) -> HttpResponse:
         state = "subscribed" if "subscribe" in request.POST else "unsubscribed"
         (subscribe if state == "subscribed" else unsubscribe)(address, kind)
     page = render(request, "postroom/unsubscribe.html", {"address": address, "kind": kind, "state": state})
-    page["Referrer-Policy"] = "no-referrer"  # the address of this page is the permission
+    page["Referrer-Policy"] = "no-referrer"  # the URL contains the token
     return page

@@ -1,3 +1,5 @@
+"""The worker that sends queued mails."""
+
 import logging
 import threading
 import time
@@ -26,18 +28,18 @@ from .backend import publish
 from .keep import delete_old
 from .models import StoredMail
 from .queues import Mail, bulk_emails, emails
-from .sending import create_backend, speaks_smtp
+from .sending import create_backend, is_plain_smtp
 from .signals import mail_refused, mail_sent
-from .smtp import Session, address_of, as_sent
+from .smtp import Session, address_of, render_for_smtp
 
 log = logging.getLogger(__name__)
 
-LONG_MAILING = (6 * 3600.0, 12 * 3600.0)
-"""Seconds that a newsletter may take before ``postroom check`` warns, and before it is critical."""
+BULK_WAIT_THRESHOLDS = (6 * 3600.0, 12 * 3600.0)
+"""Seconds that a bulk mailing may take before ``postroom check`` warns, and before it reports a critical state."""
 
 
 @assign_queue(emails, timeout=600)
-@assign_queue(bulk_emails, timeout=600, burst=LONG_MAILING, steady=LONG_MAILING)
+@assign_queue(bulk_emails, timeout=600, burst=BULK_WAIT_THRESHOLDS, steady=BULK_WAIT_THRESHOLDS)
 class MailWorker(Worker[Mail]):
     """Sends one mail after another over one connection. Each queue has its own worker, and so its own connection."""
 
@@ -50,11 +52,13 @@ class MailWorker(Worker[Mail]):
             backend.close()
 
     def consume(self, event: Mail) -> None:
-        """Buries a mail that is malformed, or that the server refuses for good (5xx). After all other errors it is
-        tried again."""
+        """Sends a mail, and sends the signal ``mail_sent`` or ``mail_refused`` for its recipients.
+
+        A mail that is malformed, or that the server refuses permanently (5xx), is buried. Other errors are
+        retried."""
         self._delete_old()
-        mail = event if event.stored is None else _stored(event.stored)
-        _wait_for_turn()
+        mail = event if event.stored is None else _load_stored_mail(event.stored)
+        _throttle()
         recipients = mail.only or [*mail.to, *mail.cc, *mail.bcc]
         try:
             recipients, refused = self._send(mail)
@@ -62,56 +66,60 @@ class MailWorker(Worker[Mail]):
             if isinstance(error, Bury) or current_event().attempt >= emails.max_attempts:
                 _send_signal(mail_refused, mail, recipients, reason=str(error))
             raise
-        # The other recipients have got the mail. So each of these gets an event of its own.
+        # The other recipients have received the mail, so each refused one is retried in an event of its own.
         publish([replace(mail, only=[address]) for address in refused])
         if event.stored is not None:
             try:
                 StoredMail.objects.filter(pk=event.stored).update(content=b"")
-            except DatabaseError:  # after a retry, the mail would arrive twice
+            except DatabaseError:  # not raised, because a retry would send the mail twice
                 log.exception("mail %d was sent, but is still stored", event.stored)
         _send_signal(mail_sent, mail, [address for address in recipients if address not in refused])
 
     def _send(self, mail: Mail) -> tuple[list[str], list[str]]:
-        """Returns the addresses of all recipients, and of those who were refused."""
-        message = _Message(mail)
+        """Sends the mail with its mailer's backend. Returns the addresses of all recipients, and of the refused
+        ones."""
+        message = _QueuedMessage(mail)
         if mail.mailer not in self._backends:
             self._backends[mail.mailer] = _new_backend(mail.mailer)
         backend = self._backends[mail.mailer]
         if not isinstance(backend, Session):
-            if not isinstance(backend, FileBackend):  # it would go on writing after its file was deleted
-                backend.open()  # so that it stays open
+            if not isinstance(backend, FileBackend):  # an open one would keep writing to a deleted file
+                backend.open()  # opened explicitly, so that it stays open after sending
             backend.send_messages([message])
             return message.recipients(), []
         try:
-            sender, recipients, content = as_sent(message)
+            sender, recipients, content = render_for_smtp(message)
         except (ValueError, LookupError, MessageError) as error:
             raise Bury(f"the mail is malformed: {error}") from error
         recipients = mail.only or recipients
         return recipients, backend.send(sender, recipients, mail.whole or content)
 
 
-_taking_turns = threading.Lock()
-_next_turn = 0.0
+_rate_lock = threading.Lock()
+_next_send_at = 0.0
 
 
-def _wait_for_turn() -> None:
-    """Keeps to EMAIL_QUEUE_RATE. The workers of both queues take turns, because the limit is for the process."""
-    global _next_turn
+def _throttle() -> None:
+    """Sleeps until EMAIL_QUEUE_RATE allows the next mail. The workers of both queues share the limit, because it
+    applies to the process."""
+    global _next_send_at
     rate = getattr(settings, "EMAIL_QUEUE_RATE", None)
     if not rate:
         return
-    with _taking_turns:
-        turn = max(_next_turn, time.monotonic())
-        _next_turn = turn + 1 / rate
-    time.sleep(max(0.0, turn - time.monotonic()))
+    with _rate_lock:
+        send_at = max(_next_send_at, time.monotonic())
+        _next_send_at = send_at + 1 / rate
+    time.sleep(max(0.0, send_at - time.monotonic()))
 
 
 def _new_backend(mailer: str) -> Any:
+    """Returns a ``Session`` for a mailer that uses plain SMTP, and Django's backend for any other."""
     backend = create_backend(mailer)
-    return Session(backend) if speaks_smtp(type(backend)) else backend
+    return Session(backend) if is_plain_smtp(type(backend)) else backend
 
 
-def _stored(key: int) -> Mail:
+def _load_stored_mail(key: int) -> Mail:
+    """Returns a large mail from the database. Raises Bury if it was deleted, and Drop if it was already sent."""
     stored = StoredMail.objects.filter(pk=key).first()
     if stored is None:
         raise Bury("it is no longer stored: it is older than EMAIL_QUEUE_KEEP, or its recipient was forgotten")
@@ -121,12 +129,13 @@ def _stored(key: int) -> Mail:
 
 
 def _send_signal(signal: Signal, mail: Mail, recipients: Sequence[str], **more: str) -> None:
+    """Sends the signal once for each recipient."""
     for recipient in recipients:
         signal.send_robust(None, recipient=address_of(recipient), message_id=mail.message_id, **more)
 
 
-class _Message(EmailMultiAlternatives):
-    """The message as the application had it, but always with the same Message-ID and date."""
+class _QueuedMessage(EmailMultiAlternatives):
+    """The Django message rebuilt from a payload. It has the same Message-ID and date in every attempt."""
 
     def __init__(self, mail: Mail) -> None:
         super().__init__(
@@ -142,7 +151,7 @@ class _Message(EmailMultiAlternatives):
         )
         for each in mail.attachments:
             if each.part:
-                self.attach(_parsed(each.part))
+                self.attach(_parse_mime(each.part))
             else:
                 self.attach(each.name, each.data if each.text is None else each.text, each.type)
         vars(self).update(mail.options | {name: unpack(value) for name, value in mail.typed.items()})
@@ -150,14 +159,16 @@ class _Message(EmailMultiAlternatives):
         self._mail = mail
 
     def message(self, **kwargs: Any) -> Any:
-        """Providers' backends do not call this. They get only the headers that the application has set."""
+        """Returns the MIME message, with the payload's Date and Message-ID unless the application has set its own.
+
+        Providers' backends do not call this, so they get only the headers that the application has set."""
         if self._mail.whole:
-            return _parsed(self._mail.whole)
+            return _parse_mime(self._mail.whole)
         given = self.extra_headers
         headers = {"Date": self._mail.date, "Message-ID": self._mail.message_id}
         for name in given:
             headers = {other: value for other, value in headers.items() if other.lower() != name.lower()}
-            headers[name] = (_OneLine if name == _OneLine.name else str)(given[name])
+            headers[name] = (_UnfoldedHeader if name == _UnfoldedHeader.name else str)(given[name])
         self.extra_headers = headers
         try:
             return super().message(**kwargs)
@@ -165,9 +176,11 @@ class _Message(EmailMultiAlternatives):
             self.extra_headers = given
 
 
-class _OneLine(str):
-    """The value of List-Unsubscribe. From Django 6 on, Python would split a long link and encode its parts, which
-    mail programs cannot read. It leaves this to an object that has ``name`` and ``fold``."""
+class _UnfoldedHeader(str):
+    """A List-Unsubscribe value that is written on one line.
+
+    From Django 6 on, Python would fold a long link into encoded words, which mail clients cannot read. It leaves the
+    folding to a value that has ``name`` and ``fold``."""
 
     name = "List-Unsubscribe"
 
@@ -175,8 +188,8 @@ class _OneLine(str):
         return f"{self.name}: {self}{policy.linesep}"
 
 
-def _parsed(content: bytes) -> Any:
-    """A whole mail, or a part of one, in the type that this version of Django makes and accepts."""
+def _parse_mime(content: bytes) -> Any:
+    """Parses a mail or a MIME part into the message class that the installed version of Django uses."""
     if django.VERSION >= (6,):
         return message_from_bytes(content, _class=ParsedMail, policy=policy.default)
     from django.core.mail.message import MIMEMixin

@@ -1,7 +1,7 @@
-"""Mails that your application receives: add ``"postroom.processors.inbound_mail"`` to INSTALLED_APPS.
+"""Receives mail for your application. To use it, add ``"postroom.processors.inbound_mail"`` to INSTALLED_APPS.
 
-``addresses.address_for(channel, user)`` makes an address. When a mail to it arrives, the function that the setting
-``INBOUND_MAIL`` names for the object's model is called in a worker, with the object and the mail.
+``addresses.address_for(channel, user)`` creates an address. When a mail to it arrives, a worker calls the function
+that the setting ``INBOUND_MAIL`` names for the object's model, with the object and the mail.
 
-``accept`` takes a mail, ``mime``, ``charsets`` and ``html`` parse it, and ``replies`` finds the person's words.
-"""
+``accept`` publishes an incoming mail, ``mime``, ``charsets`` and ``html`` parse it, and ``replies`` separates the
+sender's own text from quotes and signatures."""

@@ -1,4 +1,4 @@
-"""Where mails come in, from the LMTP server and from the command: a mail is accepted when its event is published."""
+"""Accepts mails from the LMTP server and from the command ``receive_mail``, by publishing them as events."""
 
 import hashlib
 import logging
@@ -7,44 +7,50 @@ from postroom import queue_json_publish
 from postroom.errors import PostroomError
 
 from .addresses import read
-from .charsets import readable
+from .charsets import sanitize
 from .mime import Part, TooComplex, parse
 from .queues import Arrived, inbound_mails
 
 LARGEST = 10_240_000
-"""Bytes of a mail: as Postfix has it by default."""
+"""The maximum size of a mail in bytes, which is also the default of Postfix."""
 
-MOST_HOPS = 50
-LATER = "451 4.3.0 Try again later"
+MAX_HOPS = 50
+"""A mail with more Received headers than this is in a forwarding loop."""
+TEMPORARY_FAILURE = "451 4.3.0 Try again later"
 
 log = logging.getLogger("postroom")
 
 
-def refused(recipient: str) -> str:
-    """The reply of SMTP to a recipient that we do not know. Empty if we know it."""
+def recipient_rejection(recipient: str) -> str:
+    """Returns the SMTP reply that rejects an unknown recipient, or "" if the recipient is valid."""
     return "" if read(recipient) is not None else "550 5.1.1 There is no such address here"
 
 
 def accept(sender: str, recipients: list[str], content: bytes) -> list[str]:
-    """Publishes an event for each recipient. Returns a reply of SMTP for each: "250 …" only if the event is safe."""
+    """Publishes an event for each recipient, and returns an SMTP reply for each. A reply is "250 …" only if the event
+    is durably stored."""
     if len(content) > LARGEST:
         return [f"552 5.3.4 The mail is larger than {LARGEST} bytes"] * len(recipients)
     try:
         mail = parse(content)
     except TooComplex as error:
         return [f"554 5.6.0 The mail is too complex: {error}"] * len(recipients)
-    except Exception:  # a mistake of ours. The mail server keeps the mail until it is corrected
+    except Exception:  # a bug in the parser; the mail server keeps the mail until it is fixed
         log.exception("a mail cannot be parsed, its server will deliver it again")
-        return [LATER] * len(recipients)
-    if len(mail.headers.get_all("received", [])) > MOST_HOPS:
+        return [TEMPORARY_FAILURE] * len(recipients)
+    if len(mail.headers.get_all("received", [])) > MAX_HOPS:
         return ["554 5.4.6 The mail goes round in circles"] * len(recipients)
-    sender = readable(sender)  # it may have bytes that are no UTF-8
-    return [refused(recipient) or _publish(Arrived(sender, recipient, content), mail) for recipient in recipients]
+    sender = sanitize(sender)  # it may contain bytes that are not UTF-8
+    return [
+        recipient_rejection(recipient) or _publish(Arrived(sender, recipient, content), mail)
+        for recipient in recipients
+    ]
 
 
 def _publish(event: Arrived, mail: Part) -> str:
-    # The same mail to the same recipient has the same id, so it is received once even if it is delivered again. Only
-    # its headers differ then. The text counts because some programs give all their mails the same Message-ID.
+    """Publishes the event under an id derived from the mail and the recipient, and returns the SMTP reply."""
+    # A redelivered mail differs only in its headers, so it gets the same id and is received once. The body is hashed
+    # too, because some programs give all their mails the same Message-ID.
     message_id = mail.headers.get("message-id", "").strip("<> ")
     identity = hashlib.sha256(mail.body if message_id else event.content)
     identity.update(f"{message_id} {event.recipient.lower()}".encode())
@@ -53,5 +59,5 @@ def _publish(event: Arrived, mail: Part) -> str:
         queue_json_publish(inbound_mails, event, event_id=event_id, outbox=False)
     except PostroomError as error:
         log.warning("a mail is not accepted yet, its server will deliver it again: %s", error)
-        return LATER
+        return TEMPORARY_FAILURE
     return f"250 2.0.0 Accepted as {event_id[:16]}"

@@ -1,4 +1,4 @@
-"""Lines that phones, mail servers and virus scanners add to what a person writes, in many languages."""
+"""Recognizes the boilerplate that phones, mail servers and virus scanners add to a mail, in many languages."""
 
 import re
 
@@ -26,12 +26,13 @@ _SENT_AT_END = re.compile(
     r"(?:von|mit|diese nachricht wurde) .*\bgesendet|.*(?:d[ae]n gönderildi|r[óő]l küldve)|küldve az .*r[óő]l",
     re.IGNORECASE,
 )
-_WITHOUT_CASE = re.compile(
+_SENT_FROM_CASELESS_SCRIPTS = re.compile(
     r"(?:[發发来來]自|[从從使]用?(?=.*送))(?:我的)?[ -~华華为為小米手机機]+(?:傳送|发送)?"
     r"|[ -~]+から送信|나의 [ -~]+에서 보냄"
     r"|(?:(?:được |đã )?gửi từ|ส่งจาก|נשלח מה?|أ\u064f?رسلت? من(?: الـ)?)[ -~]+(?:của tôi|ของฉัน|שלי)?",
     re.IGNORECASE,
 )
+"""Matches "Sent from …" in scripts that have no capital letters, such as Chinese and Arabic."""
 
 _GET_OUTLOOK = re.compile(
     r"(?:get|holen sie sich|laden sie|télécharge[zr]|obt\w+|scarica|ottieni"
@@ -45,7 +46,7 @@ _GET_OUTLOOK = re.compile(
 _APOLOGY = re.compile(r"[.,;-][\w ]{0,40}\b(?:typo\w*|brevity|tippfehler|kürze|brièveté)\b[\w ]{0,15}\W*$", re.I)
 LINK = re.compile(r"[<(\[]*https?://[^\s>)\]]*[>)\]]*")
 _WORD = re.compile(r"[\w'’&.®-]+")
-_SMALL = (
+_FILLERS = (
     "a an and app au aus avec by client computer con cu da dal dalla dari das de dem depuis der desde die diese din "
     "dispositivo dla do du e-mail een einem el em email en enhet fil for fra free from från för für gerät gesendet "
     "gönderildi handheld het il in küldve la laptop le les ma mail med mein meinem meiner messagerie messaging met "
@@ -55,22 +56,22 @@ _SMALL = (
     "w wireless wirelessly with wurde z zařízení ze zo à über από για με μου το в для з из del des amb s mojeg "
     "mojega mog от моя мобильной мого моего моей на с со устройства через із"
 )
-_SMALL_WORDS = frozenset(_SMALL.split())
+_FILLER_WORDS = frozenset(_FILLERS.split())
 
 
-def is_added(line: str) -> bool:
-    """Whether a phone or a program has written the line, such as "Sent from my iPhone".
+def is_client_signature(line: str) -> bool:
+    """Returns whether the line is the default signature of a phone or a mail client, such as "Sent from my iPhone".
 
-    People write "Sent from my phone it never arrives" too. So nothing else may be in the line than a few small words,
-    and names of products, which have capitals or digits."""
+    People also write "Sent from my phone it never arrives". So the rest of the line may contain only filler words and
+    product names, which are recognized by their capitals or digits."""
     if not 5 < len(line) < 300:
         return False
     line = re.sub(r"[][()<>\s]+", " ", _APOLOGY.sub("", LINK.sub(" ", line))).strip(" -–—_*.|~")
     if _GET_OUTLOOK.fullmatch(line):
         return True
     if not (_SENT_FROM.match(line) or _SENT_AT_END.fullmatch(line)):
-        return bool(_WITHOUT_CASE.fullmatch(line) and _DEVICE.search(line))
-    words = [word for word in _WORD.findall(line)[1:] if word.lower() not in _SMALL_WORDS]
+        return bool(_SENT_FROM_CASELESS_SCRIPTS.fullmatch(line) and _DEVICE.search(line))
+    words = [word for word in _WORD.findall(line)[1:] if word.lower() not in _FILLER_WORDS]
     named = all(word != word.lower() or _DEVICE.fullmatch(word) or any(map(str.isdigit, word)) for word in words)
     return named and len(words) < 12 and _DEVICE.search(line) is not None
 
@@ -90,29 +91,30 @@ _THIS_MAIL = (
     r"|[本此]邮件|本メール|このメール"
 )
 _DISCLAIMER = re.compile(f"(?=.*(?:{_THIS_MAIL}))(?=.*(?:{_CONFIDENTIAL}))(?=.*(?:{_RECIPIENT}))", re.IGNORECASE)
-_CHECKED = re.compile(
+_SCANNER_OR_PRINT_NOTICE = re.compile(
     rf"(?=.*\bvir).*?(?:{_THIS_MAIL}).{{0,80}}\b(?:scanned (?:for|by)|avast|avg)\b"
     r"|.{0,20}vir.{0,60}\.(?:avast|avg)\.com|.*environment before printing(?: this \S+)?\W*$",
     re.IGNORECASE,
 )
-_OF_A_PERSON = re.compile(r"\b(?:I|[Mm]y|[Ii]ch|[Mm]ein\w*|[Jj]e|[Mm]on|[Mm]a) |\?(?!\S)")
+_PERSONAL_WORDING = re.compile(r"\b(?:I|[Mm]y|[Ii]ch|[Mm]ein\w*|[Jj]e|[Mm]on|[Mm]a) |\?(?!\S)")
 _FROM_OUTSIDE = re.compile(
     rf"(?:{_THIS_MAIL})\b.{{0,80}}\b(?:outside|extern|außerhalb|extérieur|fuera|fora|estern|buiten)"
     r"|\bexternal (?:e-?mail|message|sender)\b",
     re.IGNORECASE,
 )
-_BEWARE = re.compile(r"\W*(?:CAUTION|WARN|ATTEN|ACHTUNG)|(?i:(?=.*\b[ck]li[ckq]).*\b(?:links|liens|enlaces))")
+_CAUTION = re.compile(r"\W*(?:CAUTION|WARN|ATTEN|ACHTUNG)|(?i:(?=.*\b[ck]li[ckq]).*\b(?:links|liens|enlaces))")
 
 
 def is_disclaimer(paragraph: str) -> bool:
-    """Whether a company's mail server or a virus scanner has written this below a text."""
-    found = (len(paragraph) > 120 and _DISCLAIMER.match(paragraph)) or _CHECKED.match(paragraph)
-    return bool(found) and not _OF_A_PERSON.search(paragraph)
+    """Returns whether the paragraph is a confidentiality disclaimer, a virus scanner's notice, or a request not to
+    print the mail."""
+    found = (len(paragraph) > 120 and _DISCLAIMER.match(paragraph)) or _SCANNER_OR_PRINT_NOTICE.match(paragraph)
+    return bool(found) and not _PERSONAL_WORDING.search(paragraph)
 
 
-def is_warning(paragraph: str) -> bool:
-    """Whether a company's mail server has written this above a mail from outside."""
+def is_external_sender_warning(paragraph: str) -> bool:
+    """Returns whether the paragraph is the warning that a company's mail server puts above mail from outside."""
     if "often get email from " in paragraph[:80] and "@" in paragraph:  # Microsoft 365
         return True
-    found = _FROM_OUTSIDE.search(paragraph[:200]) and _BEWARE.match(paragraph)
-    return bool(found) and not _OF_A_PERSON.search(paragraph)
+    found = _FROM_OUTSIDE.search(paragraph[:200]) and _CAUTION.match(paragraph)
+    return bool(found) and not _PERSONAL_WORDING.search(paragraph)

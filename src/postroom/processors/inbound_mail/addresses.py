@@ -1,9 +1,8 @@
-"""Addresses that lead to an object of your application, and that nobody can guess.
+"""Creates and verifies signed addresses that identify an object of your application and cannot be guessed.
 
-The part before the @ is a number, written with the digits 0 to 9 and a to z, because some mail programs change the
-case of letters. Its bytes are a signature, then the user's key, then the object's key. Their lengths are in the first
-byte, with 15 for the 16 bytes of a UUID, so that two UUIDs fit into the 64 characters that a mail server must accept.
-"""
+The local part is a number in base 36, because some mail clients change the case of letters. Its bytes are a length
+byte, the signature, the user's key and the object's key. The length byte holds the lengths of both keys, with 15
+standing for the 16 bytes of a UUID. So two UUIDs fit into the 64 characters that a mail server must accept."""
 
 import re
 from dataclasses import dataclass
@@ -17,16 +16,16 @@ from django.db.models import Model
 from django.utils.crypto import constant_time_compare, salted_hmac
 from django.utils.http import int_to_base36
 
-LONGEST = 64
-SIGNATURE = 8  # bytes. Guessing it takes billions of years at a thousand mails a second
+MAX_LOCAL_PART_LENGTH = 64
+SIGNATURE_BYTES = 8  # far too many to guess by sending mails
 
 _SALT = "postroom.processors.inbound_mail.addresses"
 
 
 @dataclass(frozen=True)
 class Target:
-    """What an address was made for: the keys of an object and, unless it is None, of a user. A ``bounce_address`` has
-    no model."""
+    """What an address identifies: the model and primary key of an object, and the primary key of a user or None. For
+    a ``bounce_address``, ``model`` is "" and ``key`` is None."""
 
     model: str  # "shop.Order"
     key: int | UUID | None
@@ -34,70 +33,74 @@ class Target:
 
 
 def address_for(target: Model, user: Any = None) -> str:
-    """The address for mails about ``target``, such as "2f9k…@reply.example.com". It is always the same.
+    """Returns the address for mails about ``target``, such as "2f9k…@reply.example.com". The same arguments always
+    give the same address.
 
-    ``user``: the only one who gets this address, for example in a notification. Mails that come from this user's own
-    address are then known to be the user's.
+    Pass ``user`` if only that user is given the address, for example in a notification. Mails to it from the user's
+    own address are then attributed to the user.
 
-    Both need a key that is a whole number or a UUID. Raises ImproperlyConfigured if a setting is missing, and
-    ValueError for other keys.
-    """
+    Both primary keys must be integers or UUIDs. Raises ValueError for other keys, and ImproperlyConfigured if a
+    setting is missing."""
     model = target._meta.label
     if model not in receivers():
         raise ImproperlyConfigured(
             f"INBOUND_MAIL has no function for mails about {model}: add it, such as "
             f'{{"{model}": "{target._meta.app_label}.replies.receive"}}'
         )
-    return _address(model, target.pk, None if user is None else user.pk)
+    return _build_address(model, target.pk, None if user is None else user.pk)
 
 
 def bounce_address(user: Any) -> str:
-    """The sender of mails to ``user``. Mail servers report to it that the user's address does not exist.
+    """Returns the envelope sender for mails to ``user``, to which mail servers report that the user's address does
+    not exist.
 
-    It is not the address for answers, because others see that one, and could send false reports to it.
-    Raises as ``address_for``."""
-    return _address("", None, user.pk)
+    It differs from the reply address, because others can see that one and could send false bounces to it. Raises what
+    ``address_for`` raises."""
+    return _build_address("", None, user.pk)
 
 
 def read(address: str) -> Target | None:
-    """What the address was made for, or None if ``address_for`` has not made it."""
+    """Returns what the address identifies, or None if neither ``address_for`` nor ``bounce_address`` created it."""
     text = address.rpartition("@")[0].lower()
-    if not re.fullmatch(rf"[1-9a-z][0-9a-z]{{0,{LONGEST - 1}}}", text):
+    if not re.fullmatch(rf"[1-9a-z][0-9a-z]{{0,{MAX_LOCAL_PART_LENGTH - 1}}}", text):
         return None
     number = int(text, 36)
     packed = number.to_bytes((number.bit_length() + 7) // 8)
-    signature, keys = packed[1 : 1 + SIGNATURE], packed[:1] + packed[1 + SIGNATURE :]
+    signature, keys = packed[1 : 1 + SIGNATURE_BYTES], packed[:1] + packed[1 + SIGNATURE_BYTES :]
     for model in ("", *receivers()):
         for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
             if constant_time_compare(signature, _signature(model, keys, secret)):
-                return _unpacked(model, keys)
+                return _decode_target(model, keys)
     return None
 
 
-def _address(model: str, key: Any, user: Any) -> str:
+def _build_address(model: str, key: Any, user: Any) -> str:
+    """Returns the signed address for a model's label, an object's primary key and a user's primary key."""
     domain = getattr(settings, "INBOUND_MAIL_DOMAIN", None)
     if not domain:
         raise ImproperlyConfigured(
             'set INBOUND_MAIL_DOMAIN, such as "reply.example.com": the domain whose mails come to this application'
         )
-    about, person = _packed(key), _packed(user)
+    about, person = _encode_key(key), _encode_key(user)
     keys = bytes([min(len(about), 15) << 4 | min(len(person), 15)]) + person + about
     number = int.from_bytes(keys[:1] + _signature(model, keys, settings.SECRET_KEY) + keys[1:])
     return f"{int_to_base36(number)}@{domain}"
 
 
 def receivers() -> dict[str, str]:
-    """The functions in INBOUND_MAIL, by their models' labels as Django writes them."""
+    """Returns the dotted paths in INBOUND_MAIL, keyed by the canonical labels of their models."""
     return {apps.get_model(label)._meta.label: path for label, path in getattr(settings, "INBOUND_MAIL", {}).items()}
 
 
 def _signature(model: str, keys: bytes, secret: str) -> bytes:
+    """Returns the truncated HMAC of a model's label and the encoded keys."""
     text = f"{model} {keys.hex()}"
-    return salted_hmac(_SALT, text, secret, algorithm="sha256").digest()[:SIGNATURE]
+    return salted_hmac(_SALT, text, secret, algorithm="sha256").digest()[:SIGNATURE_BYTES]
 
 
-def _packed(key: Any) -> bytes:
-    """None has no bytes, a UUID 16, and a whole number up to 8."""
+def _encode_key(key: Any) -> bytes:
+    """Encodes a primary key: None as no bytes, a UUID as 16, and a non-negative integer as up to 8. Raises ValueError
+    for any other key."""
     if key is None:
         return b""
     if isinstance(key, UUID):
@@ -107,13 +110,15 @@ def _packed(key: Any) -> bytes:
     raise ValueError(f"an address can hold a whole number or a UUID as key, and not {key!r}")
 
 
-def _unpacked(model: str, keys: bytes) -> Target:
+def _decode_target(model: str, keys: bytes) -> Target:
+    """Returns the Target for ``keys``, which consists of the length byte, the user's key and the object's key."""
     size = keys[0] & 15
     end = 1 + (16 if size == 15 else size)
-    return Target(model, _key(keys[end:]), _key(keys[1:end]))
+    return Target(model, _decode_key(keys[end:]), _decode_key(keys[1:end]))
 
 
-def _key(packed: bytes) -> int | UUID | None:
+def _decode_key(packed: bytes) -> int | UUID | None:
+    """Decodes a primary key that ``_encode_key`` has encoded."""
     if len(packed) == 16:
         return UUID(bytes=packed)
     return int.from_bytes(packed) if packed else None

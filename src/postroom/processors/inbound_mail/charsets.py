@@ -1,17 +1,16 @@
-"""Text from bytes, in the charset that a mail names, or in the one that it really has.
+"""Decodes the bytes of a mail, even if its declared charset is missing or wrong.
 
-The names are those of the WHATWG's Encoding Standard, which browsers and web mail follow. Many programs name a
-charset and use its successor: a text in "iso-8859-1" has the quotation marks of windows-1252.
-"""
+Charset labels follow the WHATWG Encoding Standard, as in browsers and web mail. Many clients declare a charset and
+use a superset of it: a text in "iso-8859-1" has the quotation marks of windows-1252."""
 
 import codecs
 import re
 from contextlib import suppress
 
-_CONTROLS = {
+_CONTROL_CHARACTERS = {
     code: None for code in (*range(32), *range(0x7F, 0xA0), 0xFEFF, 0xFFFE, 0xFFFF) if chr(code) not in "\t\n"
 }
-_SUCCESSORS = {
+_SUPERSETS = {
     "ascii": "cp1252",
     "big5": "big5hkscs",
     "euc_kr": "cp949",
@@ -23,7 +22,7 @@ _SUCCESSORS = {
     "shift_jis": "cp932",
     "tis-620": "cp874",
 }
-_UNKNOWN_TO_PYTHON = {
+_EXTRA_ALIASES = {
     label: codec
     for codec, labels in {
         "big5hkscs": "cn-big5 x-x-big5",
@@ -45,73 +44,81 @@ _UNKNOWN_TO_PYTHON = {
     for label in labels.split()
 }
 _ISO_8859 = re.compile(r"(?:cs)?iso-?8859-?(\d+)(?:-?[ei])?")
-"""Python does not know "iso885915" and "iso-8859-8-i"."""
+"""Matches the labels of ISO 8859, including those that Python does not know, such as "iso885915" and
+"iso-8859-8-i"."""
 
-_NOT_USED = ("punycode", "idna", "unicode_escape", "raw_unicode_escape")  # the first two are slow
-_TRUSTED = frozenset(
+_IGNORED_CODECS = ("punycode", "idna", "unicode_escape", "raw_unicode_escape")  # the first two are slow
+_TRIED_BEFORE_UTF8 = frozenset(
     ("big5hkscs", "cp874", "cp932", "cp949", "cp950", "euc_jp", "gb18030", "hz", "iso2022_kr", "johab", "utf-7")
 )
-"""A short text in one of these can be valid UTF-8 by chance. In the others it practically never is."""
+"""Codecs in which a short text can be valid UTF-8 by chance. For all others, UTF-8 is tried first."""
 
 
-def decoded(content: bytes, charset: str) -> str:
-    """Programs that name no charset, or a wrong one, mostly write UTF-8, and old ones windows-1252."""
-    codec = _codec(charset)
+def decode_text(content: bytes, charset: str) -> str:
+    """Decodes bytes whose declared charset is ``charset``, and sanitizes the text. Undecodable bytes are replaced.
+
+    If the charset is missing or wrong, it tries UTF-8, which most clients write, and windows-1252, which old ones
+    do."""
+    codec = _codec_name(charset)
     if codec.startswith("iso2022_jp") or (codec == "utf-8" and b"\x1b$B" in content):
-        return readable(_iso_2022_jp(content))
+        return sanitize(_decode_iso_2022_jp(content))
     if codec.startswith("utf-16") and b"\0" in content:
-        return readable(content.decode(codec, "replace"))
-    for attempt in (codec, "utf-8") if codec in _TRUSTED else ("utf-8", codec):
+        return sanitize(content.decode(codec, "replace"))
+    for attempt in (codec, "utf-8") if codec in _TRIED_BEFORE_UTF8 else ("utf-8", codec):
         try:
-            return readable(content.decode(attempt))
+            return sanitize(content.decode(attempt))
         except (LookupError, ValueError):
             continue
     if codec == "euc_jp":
-        return readable(_euc_jp(content))
+        return sanitize(_decode_euc_jp(content))
     text = content.decode("utf-8" if codec.startswith("utf-") else codec, "replace")
     if codec == "utf-8" and not any("\x7f" < character != "\ufffd" for character in text):
         text = content.decode("cp1252", "replace")  # not one character of it is UTF-8
-    return readable(text)
+    return sanitize(text)
 
 
-def readable(text: str) -> str:
-    """Without characters that databases refuse, or that have no place in a text."""
-    return text.translate(_CONTROLS).encode("utf-8", "replace").decode()
+def sanitize(text: str) -> str:
+    """Removes control characters other than tabs and newlines, and replaces lone surrogates. Databases reject some of
+    these."""
+    return text.translate(_CONTROL_CHARACTERS).encode("utf-8", "replace").decode()
 
 
-def _codec(charset: str) -> str:
-    """The name of Python's codec. "utf-8" for unknown names, such as "unknown-8bit"."""
+def _codec_name(charset: str) -> str:
+    """Returns the name of Python's codec for a charset label, or "utf-8" for an unknown one such as
+    "unknown-8bit"."""
     label = charset.partition("*")[0].strip(" \t\n\"'").lower()  # RFC 2231 allows a language behind a "*"
     iso = _ISO_8859.fullmatch(label)
-    for name in (f"iso8859-{iso[1]}" if iso else _UNKNOWN_TO_PYTHON.get(label, label), label.removeprefix("x-")):
+    for name in (f"iso8859-{iso[1]}" if iso else _EXTRA_ALIASES.get(label, label), label.removeprefix("x-")):
         with suppress(LookupError, ValueError):
             codec = codecs.lookup(name).name
-            b" ".decode(codec, "replace")  # some codecs are for other things than text
-            return "utf-8" if codec in _NOT_USED else _SUCCESSORS.get(codec, codec)
+            b" ".decode(codec, "replace")  # raises for codecs that are not text encodings
+            return "utf-8" if codec in _IGNORED_CODECS else _SUPERSETS.get(codec, codec)
     return "utf-8"
 
 
-def _iso_2022_jp(content: bytes) -> str:
-    """Python's codecs have no "①" in this charset, and no "髙", which is in many names. Shift JIS has the same
-    characters in another order."""
+def _decode_iso_2022_jp(content: bytes) -> str:
+    """Decodes ISO-2022-JP by converting it to Shift JIS (cp932). Python's own codec lacks characters such as "①" and
+    "髙", which is common in names."""
     first, *others = re.split(rb"\x1b(\$[@B]|\$\([A-Z]|\([A-Z])", content)
     text = [first]
     for escape, part in zip(others[::2], others[1::2], strict=True):
         if escape in (b"$B", b"$@"):
-            part = re.sub(rb"[!-~]{2}", _in_shift_jis, part)
+            part = re.sub(rb"[!-~]{2}", _to_shift_jis, part)
         elif escape == b"(I":
             part = bytes(byte | 0x80 if byte > 32 else byte for byte in part)
         text.append(part)
     return b"".join(text).decode("cp932", "replace")
 
 
-def _euc_jp(content: bytes) -> str:
-    """Python's codec lacks the same characters here."""
-    content = re.sub(rb"\x8f[\xa1-\xfe]{2}", b"?", content)  # rare characters that Shift JIS has not
-    return re.sub(rb"\x8e([\xa1-\xdf])|[\xa1-\xfe]{2}", _in_shift_jis, content).decode("cp932", "replace")
+def _decode_euc_jp(content: bytes) -> str:
+    """Decodes EUC-JP by converting it to Shift JIS (cp932), because Python's own codec lacks characters such as
+    "①"."""
+    content = re.sub(rb"\x8f[\xa1-\xfe]{2}", b"?", content)  # rare characters that Shift JIS lacks
+    return re.sub(rb"\x8e([\xa1-\xdf])|[\xa1-\xfe]{2}", _to_shift_jis, content).decode("cp932", "replace")
 
 
-def _in_shift_jis(match: "re.Match[bytes]") -> bytes:
+def _to_shift_jis(match: "re.Match[bytes]") -> bytes:
+    """Returns the Shift JIS bytes of one matched character of ISO-2022-JP or EUC-JP."""
     if match[0][0] == 0x8E:
         return match[0][1:]
     row, cell = match[0][0] & 0x7F, match[0][1] & 0x7F

@@ -1,51 +1,58 @@
-"""Recognises the lines that mail programs write above an old mail."""
+"""Recognizes what mail clients write above an earlier mail: an attribution ("On …, Ada wrote:") or a header block
+("From: …", "Sent: …")."""
 
 import re
 from functools import lru_cache
 
-from .phrases import ANOTHER_LABEL, LABEL, LABELS, QUOTING, WROTE, Label, topic
+from .phrases import LABEL, LABELS, NEXT_LABEL, QUOTING, WROTE, Label, topic
 
-LONGEST_LINE = 500  # characters of a line that are compared with what mail programs write
+MAX_LINE_LENGTH = 500  # only this many characters of a line are examined
 
 _INVISIBLE = re.compile("[\u200b-\u200f\u202a-\u202e\u2066-\u2069]")
 _NOTES_SENDER = re.compile(r"(?:[^\sa-z]\S* +){0,5}(?:<?[^\s@]+@\S+|\w+/[\w/ ]+)")
 
 
-def is_header(lines: list[str], first: int, subject: str) -> bool:
-    """Whether Outlook's lines about the old mail begin here: "From: …", "Sent: …", "To: …", "Subject: …". Other
-    programs have them too, in other orders.
+def is_header_block(lines: list[str], first: int, subject: str) -> bool:
+    """Returns whether the header block of an earlier mail begins at line ``first``: "From: …", "Sent: …", "To: …",
+    "Subject: …", as Outlook writes it, or in another order.
 
-    A form has such lines as well. So there must be the time when the mail was sent and an address, or the subject."""
+    A filled-in form has such lines too, so the labels must also pass ``_describes_mail``."""
     labels: list[tuple[Label, list[str]]] = []
     above = ""
     for line in lines[first : first + 14]:
-        for label, value in _labels(line[:LONGEST_LINE]):
+        for label, value in _parse_labels(line[:MAX_LINE_LENGTH]):
             if label is not Label.OTHER and any(label is seen for seen, _ in labels):
-                return not above and _is_about_a_mail(labels, subject)  # The first one may be the person's.
+                return not above and _describes_mail(labels, subject)  # the first may be the sender's own
             if label and (labels or label is not Label.OTHER):
                 labels.append((label, [value]))
             elif not labels:
                 return False
             elif value and above and len(labels[-1][1]) < 3 and not LABEL.match(value):
-                labels[-1][1].append(value)  # it goes on
+                labels[-1][1].append(value)  # a continuation line
             elif value or not above:
-                return _is_about_a_mail(labels, subject)
+                return _describes_mail(labels, subject)
         above = line
-    return _is_about_a_mail(labels, subject)
+    return _describes_mail(labels, subject)
 
 
-@lru_cache(maxsize=64)  # the lines around this one are looked at next
-def _labels(line: str) -> list[tuple[Label | None, str]]:
+@lru_cache(maxsize=64)  # overlapping ranges of lines are examined one after the other
+def _parse_labels(line: str) -> list[tuple[Label | None, str]]:
+    """Splits a line into (label, value) pairs, such as ``(Label.FROM, "Ada")``. The label is None for a part without
+    a known one."""
     found: list[tuple[Label | None, str]] = []
-    for part in ANOTHER_LABEL.split(line) if line.count(":") > 1 else [line]:
+    for part in NEXT_LABEL.split(line) if line.count(":") > 1 else [line]:
         match = LABEL.match(part)
-        # Programs begin them with a capital.
+        # Mail clients capitalize labels.
         label = LABELS.get(match[1].lower().strip()) if match and not match[1][0].islower() else None
         found.append((label, match[2].strip("* ")) if match and label else (None, part.strip()))
     return found
 
 
-def _is_about_a_mail(labels: list[tuple[Label, list[str]]], subject: str) -> bool:
+def _describes_mail(labels: list[tuple[Label, list[str]]], subject: str) -> bool:
+    """Returns whether labeled values are the header of a mail, and not a form.
+
+    They need a From or a To, and two of these: a time; an address, or both Sent and Subject; the same topic as
+    ``subject``, among at least three labels."""
     kinds = {label for label, _ in labels}
     people = kinds & {Label.FROM, Label.TO}
     timed = any(label in (Label.DATE, Label.SENT) and _has_time(value) for label, value in labels)
@@ -57,46 +64,57 @@ def _is_about_a_mail(labels: list[tuple[Label, list[str]]], subject: str) -> boo
 
 
 def _has_time(value: list[str]) -> bool:
+    """Returns whether the lines contain at least four numbers, as a date with a time does."""
     return len(re.findall(r"\d+", " ".join(value)[:100])) >= 4
 
 
 def is_notes_header(lines: list[str], first: int) -> bool:
-    """Whether Lotus Notes' lines begin here: a sender, a time, and then "To" and "Subject" without colons."""
-    if not _NOTES_SENDER.fullmatch(lines[first][:LONGEST_LINE]):
+    """Returns whether a Lotus Notes header begins at line ``first``: a sender, a time, and then "To" and "Subject"
+    without colons."""
+    if not _NOTES_SENDER.fullmatch(lines[first][:MAX_LINE_LENGTH]):
         return False
-    written = [plain(line) for line in lines[first : first + 24] if line]
+    written = [normalize_line(line) for line in lines[first : first + 24] if line]
     labels = {LABELS.get(word.lower()) for line in written[1:10] for word in line.split()[:1]}
     return {Label.TO, Label.SUBJECT} <= labels and _has_time(written[1:2] or written)
 
 
 def names_other_subject(lines: list[str], subject: str) -> bool:
-    """Whether these lines introduce another mail than the one that is answered."""
-    named = [topic(value) for line in lines for label, value in _labels(plain(line)) if label is Label.SUBJECT]
+    """Returns whether the lines are a header block whose subject differs from ``subject``, so that they introduce
+    another mail than the one being answered."""
+    named = [
+        topic(value)
+        for line in lines
+        for label, value in _parse_labels(normalize_line(line))
+        if label is Label.SUBJECT
+    ]
     is_named = named != [] and any(LABEL.match(line) for line in lines[:3])
     return is_named and named[0] not in topic(subject.replace(":", "")) and topic(subject) not in named[0]
 
 
-# What is above a quote: "On 17 December 2026 at 16:37, Ada <ada@example.com> wrote:"
-_DATE_FIRST = re.compile(r"\W*(?:[^\W\d_]+\W+){0,3}\d")  # most programs
-_NAME_FIRST = re.compile(  # Gmail in some languages, Gnus and other old ones
+# The forms of an attribution, such as "On 17 December 2026 at 16:37, Ada <ada@example.com> wrote:".
+_DATE_FIRST = re.compile(r"\W*(?:[^\W\d_]+\W+){0,3}\d")  # most mail clients
+_NAME_FIRST = re.compile(  # Gmail in some languages, Gnus and other old clients
     r"(?:(?!\w{4}[.!?] )[^<>@]){0,80}<\s?[^\s<>@]+@[^\s<>@]+>|[\w.+-]+@[\w.-]+ \([^()]{1,80}\)"
 )
 _OLD_GMAIL = re.compile(r"\d{4}/\d\d?/\d\d? [^:]*<\S+@\S+>|\d{4}-\d\d-\d\d \d\d?:\d\d GMT[+-]\d\d:\d\d \D+")
-_OPENING = re.compile(r"(?:On|At|Am|Le|El|Il|Op|Em|Den|Dne|W dniu) (?:[^\W\d]{2,10}\.?,? ){0,2}\d")
-_OF_A_PERSON = re.compile(
+_ATTRIBUTION_START = re.compile(r"(?:On|At|Am|Le|El|Il|Op|Em|Den|Dne|W dniu) (?:[^\W\d]{2,10}\.?,? ){0,2}\d")
+_PERSONAL_WORDING = re.compile(
     r"\b(?:I|[Ww]e|[Ii]ch|[Ww]ir|[Jj]['’]ai|[Nn]ous|[Yy]o|[Ii]k|[Jj]ag|[Jj]eg) [a-zà-ÿ]"
     r"|[:：]\s+[^\d\s<]|[!?]\s|wrote (?![oi]n )[a-z]"
 )
 _ENDS_WITH_MAILBOX = re.compile(r"@[^\s<>()@]+[\s<>)]*[>)][\s\"]*[:：]$")  # Gmail and Yandex in Russian, and others
 _YEAR = re.compile(r"(?<!\d)(?:14|19|20|25)\d\d(?!\d)|\d[./-]\d{1,2}[./-]\d{2}\b")
-_SHORTEST_WRAPPED = 30  # characters of a line that a program has wrapped
+_MIN_WRAPPED_LENGTH = 30  # a shorter line was not wrapped by a mail client
 _ENDS_SENTENCE = re.compile(r"(?:\w{5,}[.]|[!?:;])$")
 
 
-def find_introduction(lines: list[str], last: int, *, quoted: bool) -> tuple[int, str] | None:
-    """Where "On 17 December 2026 at 16:37, Ada <ada@example.com> wrote:" begins, which ends at ``last`` and may have
-    been wrapped, and what else is on its first line. ``quoted``: whether the lines below are marked as a quote."""
-    end = plain(lines[last])
+def find_attribution(lines: list[str], last: int, *, quoted: bool) -> tuple[int, str] | None:
+    """Finds an attribution, such as "On 17 December 2026 at 16:37, Ada <ada@example.com> wrote:", that ends at line
+    ``last`` and may be wrapped.
+
+    Returns the index of its first line and the text before it on that line, or None if there is none. ``quoted`` says
+    whether the lines below are marked as a quote."""
+    end = normalize_line(lines[last])
     if not end.endswith((":", "：", "-", "> wrote")) and not (
         _OLD_GMAIL.match(end) and not any(lines[last + 1 : last + 2])
     ):
@@ -104,7 +122,7 @@ def find_introduction(lines: list[str], last: int, *, quoted: bool) -> tuple[int
     text = ""
     found = None
     for first in range(last, max(-1, last - 6), -1):
-        line = plain(lines[first])
+        line = normalize_line(lines[first])
         if not line and text.startswith("<"):
             continue  # as Polymail writes it
         if not line or line[0] == ">" or (text and _ENDS_SENTENCE.search(line)):
@@ -114,24 +132,27 @@ def find_introduction(lines: list[str], last: int, *, quoted: bool) -> tuple[int
         text = f"{line} {text}".strip()
         if text.count(">") > text.count("<"):
             continue  # wrapped within an address
-        # Some phones begin no new line, and people type there too.
-        start = max((each.start() for each in _OPENING.finditer(line)), default=0)
-        whole = first == last or len(line) >= _SHORTEST_WRAPPED
-        if whole and _is_introduction(text[start:] if line[:start].strip("- ") else text, quoted):
+        # Some phones do not start a new line for the attribution, so the sender's text may precede it.
+        start = max((each.start() for each in _ATTRIBUTION_START.finditer(line)), default=0)
+        whole = first == last or len(line) >= _MIN_WRAPPED_LENGTH
+        if whole and _is_attribution(text[start:] if line[:start].strip("- ") else text, quoted):
             found = first, lines[first][: lines[first].rfind(line[start : start + 6])].rstrip("*- ") if start else ""
     return found
 
 
 def _begins_with_date(line: str, rest: str) -> bool:
-    """Whether the line has the date that the rest of an introduction lacks."""
+    """Returns whether ``line`` is the wrapped beginning of the attribution ``rest``, with the date that ``rest``
+    lacks."""
     if not _YEAR.search(line) or _YEAR.search(rest):
         return False
     ends = line[-1].isdigit() or len(line) + len(rest.split()[0]) > 70
-    return rest.startswith("<") or (ends and _OPENING.match(line) is not None)
+    return rest.startswith("<") or (ends and _ATTRIBUTION_START.match(line) is not None)
 
 
-def _is_introduction(text: str, quoted: bool) -> bool:
-    if _OF_A_PERSON.search(text):
+def _is_attribution(text: str, quoted: bool) -> bool:
+    """Returns whether the text has the form of an attribution. Less evidence is needed if ``quoted`` says that a
+    quote follows."""
+    if _PERSONAL_WORDING.search(text):
         return False
     wrote = WROTE.search(text) is not None
     if text.startswith("--") and text.endswith("--"):
@@ -153,6 +174,7 @@ def _is_introduction(text: str, quoted: bool) -> bool:
     return (quoted or numbers > 2) if "@" in text else numbers > 3 or (quoted and dated)
 
 
-def plain(line: str) -> str:
-    """The line as it is compared with what mail programs write."""
-    return _INVISIBLE.sub("", line[-LONGEST_LINE:]).strip("* \t")
+def normalize_line(line: str) -> str:
+    """Returns the last ``MAX_LINE_LENGTH`` characters of a line, without invisible direction marks and without
+    surrounding asterisks and blanks."""
+    return _INVISIBLE.sub("", line[-MAX_LINE_LENGTH:]).strip("* \t")

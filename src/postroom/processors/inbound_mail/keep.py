@@ -1,4 +1,4 @@
-"""How long addresses that do not exist are kept, and forgetting a user."""
+"""Deletes expired bounces, and those of a person."""
 
 from datetime import datetime, timedelta
 from typing import Any
@@ -14,19 +14,20 @@ from .models import Bounced
 
 
 def forget(user: Any) -> None:
-    """Deletes what is stored about a user, or about an address."""
+    """Deletes the bounce of a user's address. ``user`` may also be the address itself."""
     Bounced.objects.filter(address=email_of(user)).delete()
 
 
 def erase(value: Value, delete: bool) -> int:
-    """Counts or deletes the bounces of this address."""
+    """Returns the number of bounces whose address matches the value, and deletes them if ``delete`` is true."""
     return erase_rows(Bounced, "address", Value(value.plain), delete)
 
 
 def delete_old() -> None:
-    """Deletes what is older than ``INBOUND_MAIL_BOUNCES_KEPT``. The worker calls it with each mail."""
-    Bounced.objects.filter(at__lte=oldest_kept()).delete()
+    """Deletes bounces that are older than ``INBOUND_MAIL_BOUNCES_KEPT`` days. The worker calls it for each mail."""
+    Bounced.objects.filter(at__lte=retention_cutoff()).delete()
 
 
-def oldest_kept() -> datetime:
+def retention_cutoff() -> datetime:
+    """Returns the time up to which bounces have expired."""
     return timezone.now() - timedelta(days=getattr(settings, "INBOUND_MAIL_BOUNCES_KEPT", 90))

@@ -1,4 +1,4 @@
-"""A mail as your application gets it."""
+"""Extracts the ``ReceivedMail`` that your application gets from a parsed mail."""
 
 import re
 from collections import defaultdict
@@ -9,24 +9,29 @@ from urllib.parse import quote
 
 from django.conf import settings
 
-from .html import LONGEST_TEXT, Line, Mark, to_lines
-from .mime import Part, decoded_words, one_line
-from .phrases import is_answer
-from .replies import without_quotes
+from .html import MAX_TEXT_LENGTH, Line, Mark, to_lines
+from .mime import Part, decode_encoded_words, one_line
+from .phrases import is_reply
+from .replies import extract_new_text
 
-MOST_ATTACHMENTS = 50
-LONGEST_FULL_TEXT = 100_000  # characters
+MAX_ATTACHMENTS = 50
+MAX_FULL_TEXT_LENGTH = 100_000  # characters
 
 _ADDRESS = r"([A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]+@[A-Za-z0-9.-]+)"
 _SENDER = re.compile(rf"""(?:"(?:[^"\\]|\\.)*"|[^][()<>"\\@,:;])*+<{_ADDRESS}>|{_ADDRESS}|{_ADDRESS}\s*<(?ai:\3)>""")
-"""``Ada <ada@example.com>``, ``ada@example.com``, or ``ada@example.com <ada@example.com>``."""
+"""Matches ``Ada <ada@example.com>``, ``ada@example.com``, or ``ada@example.com <ada@example.com>``."""
 
-_SIGNATURES = ("application/pkcs7-signature", "application/x-pkcs7-signature", "application/pgp-signature")
+_DIGITAL_SIGNATURE_TYPES = (
+    "application/pkcs7-signature",
+    "application/x-pkcs7-signature",
+    "application/pgp-signature",
+)
 
 
 @dataclass(frozen=True)
 class Attachment:
-    """``name`` is what the sender calls it, without folders. ``type`` is what the sender says it is."""
+    """An attached file. ``name`` (without directories) and the content type ``type`` are as the sender declared
+    them."""
 
     name: str
     type: str
@@ -35,15 +40,17 @@ class Attachment:
 
 @dataclass
 class ReceivedMail:
-    """``user``: the user whom the address was made for, if the mail comes from that user, or else None. Do not trust
-    ``sender``: everybody can write any sender into a mail.
+    """A received mail, as it is passed to the function in INBOUND_MAIL.
 
-    ``text``: what the sender has written, without quotes and signature. It may be empty.
+    ``user`` is the user for whom the address was created, if the mail comes from that user, and otherwise None. Do
+    not trust ``sender``: anybody can forge it.
 
-    ``full_text``: the same with quotes and signature, up to 100,000 characters.
+    ``text`` is what the sender has written, without quotes and signature. It may be empty.
 
-    ``truncated``: which of "text", "full_text" and "attachments" have reached their limit and may lack their end.
-    """
+    ``full_text`` includes quotes and signature, and has up to 100,000 characters.
+
+    ``truncated`` lists which of "text", "full_text" and "attachments" have reached their limit and may lack their
+    end."""
 
     sender: str
     subject: str
@@ -55,87 +62,97 @@ class ReceivedMail:
 
 
 def read_mail(mail: Part) -> ReceivedMail:
-    """What is in the mail, with ``user`` None."""
-    reader = _Reader()
+    """Returns the sender, subject, text and attachments of a parsed mail, with ``user`` set to None. Inline images
+    that appear only in removed quotes or signatures are left out."""
+    reader = _PartReader()
     lines, _ = reader.lines(mail)
     whole = "\n".join(line.text for line in lines)
-    lines = [Line(text, line.mark) for text, line in zip(whole[:LONGEST_TEXT].split("\n"), lines, strict=False)]
-    subject, author = (decoded_words(mail.headers.get(name, "")) for name in ("subject", "from"))
-    answers = is_answer(subject, "in-reply-to" in mail.headers or "references" in mail.headers, whole)
-    written = without_quotes(lines, subject, author, answers=answers)
+    lines = [Line(text, line.mark) for text, line in zip(whole[:MAX_TEXT_LENGTH].split("\n"), lines, strict=False)]
+    subject, author = (decode_encoded_words(mail.headers.get(name, "")) for name in ("subject", "from"))
+    replying = is_reply(subject, "in-reply-to" in mail.headers or "references" in mail.headers, whole)
+    written = extract_new_text(lines, subject, author, is_reply=replying)
     kept = {Mark.NONE} | {line.mark for line in written if line.text}
     dropped = set().union(*reader.images.values()).difference(*(reader.images[mark] for mark in kept))
     files = [file for file in reader.files if file.headers.get("content-id", "").strip("<> ") not in dropped]
     truncated = {
-        "text": len(whole) > LONGEST_TEXT,
-        "full_text": len(whole) > LONGEST_FULL_TEXT,
-        "attachments": len(files) > MOST_ATTACHMENTS,
+        "text": len(whole) > MAX_TEXT_LENGTH,
+        "full_text": len(whole) > MAX_FULL_TEXT_LENGTH,
+        "attachments": len(files) > MAX_ATTACHMENTS,
     }
     return ReceivedMail(
-        sender=sender(mail.headers),
+        sender=sender_address(mail.headers),
         subject=subject,
-        text=_tidy("\n".join(line.text for line in written)),
-        attachments=[Attachment(_name(file), file.type, file.content()) for file in files[:MOST_ATTACHMENTS]],
-        full_text=_tidy(whole[:LONGEST_FULL_TEXT]),
+        text=_clean_text("\n".join(line.text for line in written)),
+        attachments=[Attachment(_filename(file), file.type, file.content()) for file in files[:MAX_ATTACHMENTS]],
+        full_text=_clean_text(whole[:MAX_FULL_TEXT_LENGTH]),
         truncated=[name for name in truncated if truncated[name]],
     )
 
 
-def sender(headers: "Message[str, str]") -> str:
-    """The address in From, in lower case. Empty if From has one of the rare forms, such as with comments. The mail
-    server could read another address there, and check that one."""
+def sender_address(headers: "Message[str, str]") -> str:
+    """Returns the address in the From header, in lower case.
+
+    Returns "" if the header is missing, repeated or in a rare form, such as with comments. The mail server might read
+    another address from such a header, and authenticate that one."""
     lines = headers.get_all("from", [])
     match = _SENDER.fullmatch(lines[0]) if len(lines) == 1 else None
     address = str(match[match.lastindex or 0]).lower() if match else ""
     return address if len(address) <= 254 else ""
 
 
-def _tidy(text: str) -> str:
-    """If a quote was not recognised, it is in the text, with the user's own address and link to unsubscribe."""
+def _clean_text(text: str) -> str:
+    """Collapses runs of blank lines, and replaces reply addresses and unsubscribe links with "…". They are the user's
+    secrets, and remain in the text if a quote was not recognized."""
     page = getattr(settings, "EMAIL_UNSUBSCRIBE_URL", None)
     secrets = [f"@{getattr(settings, 'INBOUND_MAIL_DOMAIN', None)}".lower()]
     if page:
-        secrets += [page.lower(), quote(page, safe="").lower()]  # Outlook puts links into links of its own
+        secrets += [page.lower(), quote(page, safe="").lower()]  # Outlook wraps links in its own, URL-encoded
     words = re.split(r"(\s+)", re.sub(r"\n{3,}", "\n\n", text).strip("\n"))
     return "".join("…" if any(secret in word.lower() for secret in secrets) else word for word in words)
 
 
-class _Reader:
-    """Reads the parts of a mail, and keeps what is no text."""
+class _PartReader:
+    """Extracts the text of a mail's parts, and collects the other parts in ``files`` and the Content-IDs of inline
+    images in ``images``."""
 
     def __init__(self) -> None:
         self.files: list[Part] = []
         self.images: dict[Mark, set[str]] = defaultdict(set)
 
     def lines(self, part: Part) -> tuple[list[Line], bool]:
-        """The text, and whether it was HTML."""
+        """Returns the lines of text in a part and its subparts, and whether any came from HTML."""
         if not part.parts:
             return self._lines_of_leaf(part), part.type == "text/html"
         parts = part.parts
         if part.type == "multipart/alternative":
-            # Gmail adds the same text in forms that only it reads.
+            # Gmail adds alternatives in formats that only it reads.
             parts = [each for each in parts if not each.type.startswith(("text/x-", "text/vnd."))] or parts
         texts = [each for each in map(self.lines, parts) if any(line.text for line in each[0])]
         if part.type == "multipart/alternative" and texts:
-            # HTML shows where lines really end, and what is quoted.
+            # HTML is preferred, because it shows where lines really end and what is quoted.
             texts = [next((each for each in texts if each[1]), texts[0])]
         return [line for lines, _ in texts for line in lines], any(is_html for _, is_html in texts)
 
     def _lines_of_leaf(self, part: Part) -> list[Line]:
-        is_attached = part.headers.get("content-disposition", "").lower().startswith("attachment") or _name(part, "")
+        """Returns the lines of a text part. Any other part gives no lines, and is added to ``files`` unless it is a
+        digital signature."""
+        is_attached = part.headers.get("content-disposition", "").lower().startswith("attachment") or _filename(
+            part, ""
+        )
         if part.type not in ("text/plain", "text/html") or is_attached:
-            self.files += [part] * (part.type not in _SIGNATURES)
+            self.files += [part] * (part.type not in _DIGITAL_SIGNATURE_TYPES)
             return []
         text = part.text()
         if part.type == "text/html":
             return to_lines(text, self.images)
         if part.parameter("format").lower() == "flowed":
-            text = _unflowed(text, part.parameter("delsp").lower() == "yes")
-        return [Line(line.rstrip()) for line in text.split("\n", LONGEST_TEXT + 1)]
+            text = _unflow(text, part.parameter("delsp").lower() == "yes")
+        return [Line(line.rstrip()) for line in text.split("\n", MAX_TEXT_LENGTH + 1)]
 
 
-def _unflowed(text: str, delete_space: bool) -> str:
-    """Joins the lines of a paragraph (RFC 3676): all but its last end with a space."""
+def _unflow(text: str, delete_space: bool) -> str:
+    """Joins the lines of each unquoted paragraph of format=flowed text (RFC 3676), in which all lines but the last
+    end with a space. ``delete_space`` removes that space."""
     lines: list[str] = []
     paragraph: list[str] = []
     for line in text.split("\n"):
@@ -152,8 +169,10 @@ def _unflowed(text: str, delete_space: bool) -> str:
     return "\n".join([*lines, "".join(paragraph)])
 
 
-def _name(part: Part, default: str = "attachment") -> str:
+def _filename(part: Part, default: str = "attachment") -> str:
+    """Returns the part's file name, decoded, without directories and cut to 200 characters, or ``default`` if it has
+    none."""
     name = part.parameter("filename", "content-disposition") or part.parameter("name")
-    if "=?" in name:  # not allowed, and common
-        name = decoded_words(name)
+    if "=?" in name:  # encoded words are not allowed here, but common
+        name = decode_encoded_words(name)
     return one_line(re.split(r"[/\\]", name)[-1]).strip(". ")[-200:] or default

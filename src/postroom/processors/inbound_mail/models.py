@@ -1,10 +1,10 @@
-"""Addresses that cannot be reached."""
+"""The addresses to which mail has bounced."""
 
 from django.db import models
 
 
 class Bounced(models.Model):
-    """A user's address that does not exist, as its mail server says."""
+    """A user's address that does not exist, according to a bounce report."""
 
     address = models.EmailField(primary_key=True)  # lower case
     reason = models.CharField(max_length=300)

@@ -1,17 +1,17 @@
-"""What mail programs write above an old mail, in their own translations. People use these words too, so none of
-them decides alone."""
+"""The phrases, in many languages, by which replies, forwards and earlier mails are recognized. People use these words
+too, so no phrase is sufficient evidence alone."""
 
 import re
 from enum import Enum, auto
 
 
 class Label(Enum):
-    """What a line such as "Sent: Monday" says about an old mail."""
+    """The meaning of the label in a line of a header block, such as "Sent: Monday"."""
 
     FROM = auto()
     TO = auto()
     DATE = auto()
-    SENT = auto()  # as DATE, but no form has this label
+    SENT = auto()  # like DATE, but stronger evidence, because forms do not use it
     SUBJECT = auto()
     OTHER = auto()
 
@@ -53,12 +53,12 @@ _LABELS = {
 LABELS = {word: label for label, words in _LABELS.items() for word in words.split("|")}
 
 LABEL = re.compile(r"[\s*_]*([^\W\d_][^\n:：<>@*]{0,30}?)[\s*]*[:：][\s*]*(.*)")
-"""A line such as "From: Ada" or "*Betreff :* Hallo"."""
+"""Matches a labeled line, such as "From: Ada" or "*Betreff :* Hallo"."""
 
-ANOTHER_LABEL = re.compile(
+NEXT_LABEL = re.compile(
     rf"\s(?=(?:{'|'.join(word for word in LABELS if len(word) > 3 and word.isalpha())})\s?:\s)", re.IGNORECASE
 )
-"""Where "From: Ada Date: Monday" goes on. Some programs write several into a line."""
+"""Matches the space before the second label in "From: Ada Date: Monday". Some clients write several on one line."""
 
 WROTE = re.compile(
     r"\b(?:wrote|writes|sent(?=:)|schrieb|schrieben sie|hat am \d.{5,40} geschrieben|(?:by|von) [\w.+-]+@[\w.-]+(?=:)"
@@ -92,12 +92,12 @@ _OTHER_MARKERS = re.compile(
     r"Original Message processed by david|Message du \d\d/\d\d/|[-#=]{2,} ?(?:Please \w+ your r|R)eply above\b"
 )
 
-_ANSWERED = (
+_REPLY_PREFIXES = (
     "re|aw|antw?|antwort|sv|svar|odp|odg|ynt|rif|r|res|atb|ats|vast|bls|vá|απ|σχετ|отв|ответ|відп|ha|на|השב|رد|پاسخ"
     "|回复|答复|回覆|返信|회신|답장|ตอบกลับ|lời"
 )
-_TAGS = re.compile(r"\[[^\]]{0,80}\]|\*+[\w ]{1,20}\*+|\b(?:ext|extern|external|urgent|was):", re.IGNORECASE)
-_PREFIX = re.compile(r"([^\s\d:：(^]{1,15})[(^]?\d*\)?\s?[:：]")
+_SUBJECT_TAGS = re.compile(r"\[[^\]]{0,80}\]|\*+[\w ]{1,20}\*+|\b(?:ext|extern|external|urgent|was):", re.IGNORECASE)
+_SUBJECT_PREFIX = re.compile(r"([^\s\d:：(^]{1,15})[(^]?\d*\)?\s?[:：]")
 
 GREETING = re.compile(
     r"(?:hi|hello|hey|dear|good (?:morning|afternoon|evening|day)|hallo|guten (?:tag|morgen|abend)|lieber?|moin"
@@ -107,11 +107,11 @@ GREETING = re.compile(
     re.IGNORECASE,
 )
 
-_ANSWERS = (
+_ANSWER_WORDS = (
     r"\b(?:see?\b|answer|repl[yi]|comm?ent|r[eéi]s?p[ou]|r[ée]pon|notes|remarks|feedback|correction|filled|added|siehe"
     r"|(?:[bg]e)?ant?wo+r|komment|anmerk|voir|ver\b|vedi|zie\b|opmerk|svar|odpo[vw]|vastau|ответ|cevap)"
 )
-_BELOW = (
+_BELOW_WORDS = (
     r"\b(?:below|in-?line|in (?:red|blue|green|yellow|bold|caps|rot|blau|rosso|het rood)|unten|ci-dessous"
     r"|en (?:rouge|bleu|rojo|azul)|abajo|abaixo|em vermelho|sotto|hieronder|nedan|nedenfor|poniżej|níže|ниже|aşağıda"
     r"|(?:in|under|between|follow) (?:the|your) (?:text|e?-?mail|message|questions?|lines?)|marked (?:with|in|by)"
@@ -120,58 +120,65 @@ _BELOW = (
     r"|(?:im|i|in de|en el|no|nel|w) te(?:xt|kst|st|kście)(?:o|en)?)\b"
 )
 ANSWERS_BELOW = re.compile(
-    rf"{_ANSWERS}.{{0,50}}{_BELOW}|{_BELOW}[\w ]{{1,20}}{_ANSWERS}|^\W*(?:in-?line\b|s\. ?u\.)"
+    rf"{_ANSWER_WORDS}.{{0,50}}{_BELOW_WORDS}|{_BELOW_WORDS}[\w ]{{1,20}}{_ANSWER_WORDS}|^\W*(?:in-?line\b|s\. ?u\.)"
     r"|[见見]下文|回复如下|[红紅蓝藍赤青]字|インライン|文中に|下に(?:回答|返信|コメント)|아래에 답",
     re.IGNORECASE,
 )
-"""People write "see my answers below" above an old mail, and then into it."""
+"""Matches phrases such as "see my answers below", which announce answers inside the earlier mail."""
 
 
 QUOTING = re.compile(
     r"(?:quoting|zitat von|citando a?|citation de|quotation de|citat av|citat fra|citeren|missatge de) ",
     re.IGNORECASE,
 )
-"""Horde's "Quoting Ada <ada@example.com>:"."""
+"""Matches the beginning of Horde's attribution, "Quoting Ada <ada@example.com>:"."""
 
 
 def is_original_message(line: str) -> bool:
-    """Outlook's "-----Original Message-----", and the like in other programs and in notifications."""
+    """Returns whether the line is a separator above an earlier mail, such as Outlook's "-----Original Message-----"
+    or a notification's "-- Reply above this line"."""
     if line.startswith(">>> ") and line.endswith(" >>>"):
         return "@" in line and len(re.findall(r"\d+", line[:200])) >= 5
-    return _is_about(_title(line), _ORIGINAL) or _OTHER_MARKERS.match(line) is not None
+    return _is_message_title(_separator_title(line), _ORIGINAL) or _OTHER_MARKERS.match(line) is not None
 
 
 def is_forwarded_message(line: str) -> bool:
-    """Gmail's "---------- Forwarded message ---------", and Apple Mail's "Begin forwarded message:"."""
+    """Returns whether the line begins a forwarded mail, such as Gmail's "---------- Forwarded message ---------" or
+    Apple Mail's "Begin forwarded message:"."""
     begins = line if line.endswith((":", "：")) and len(line.split()) <= 6 else ""
-    return _is_about(_title(line) or begins, _FORWARDED)
+    return _is_message_title(_separator_title(line) or begins, _FORWARDED)
 
 
-def is_answer(subject: str, refers: bool, text: str) -> bool:
-    """Whether a mail is shown to be an answer. ``refers``: whether its headers name another mail, which those of a
-    forward do too. So any prefix other than "Re:" and its translations counts as that of a forward."""
-    prefix = _PREFIX.search(_TAGS.sub("", subject).lstrip())
-    refers = refers and "fw" not in subject.lower()
-    if prefix is None or (prefix.start() and not refers):
-        return refers or subject == ""
-    if prefix[1].lower() == "vs":  # an answer in Finnish, but a forward in Danish and Norwegian
+def is_reply(subject: str, has_references: bool, text: str) -> bool:
+    """Returns whether a mail is a reply, as opposed to a forward or a new mail.
+
+    ``has_references`` says whether it has In-Reply-To or References. Forwards have those too, so any subject prefix
+    other than "Re:" and its translations counts as a forward's. A mail without a prefix is a reply if it has
+    references or no subject."""
+    prefix = _SUBJECT_PREFIX.search(_SUBJECT_TAGS.sub("", subject).lstrip())
+    has_references = has_references and "fw" not in subject.lower()
+    if prefix is None or (prefix.start() and not has_references):
+        return has_references or subject == ""
+    if prefix[1].lower() == "vs":  # a reply in Finnish, but a forward in Danish and Norwegian
         return re.search("Lähettäjä|kirjoitti", text.partition("Fra:")[0]) is not None
-    return re.fullmatch(_ANSWERED, prefix[1], re.IGNORECASE) is not None
+    return re.fullmatch(_REPLY_PREFIXES, prefix[1], re.IGNORECASE) is not None
 
 
 def topic(subject: str) -> str:
-    """The subject as it is compared: without "Re:", "Fwd:", "[External]" and white space."""
-    return "".join(re.split("[:：]", _TAGS.sub("", subject))[-1].lower().split())
+    """Returns the subject normalized for comparison: in lower case, and without "Re:", "Fwd:", "[External]" and white
+    space."""
+    return "".join(re.split("[:：]", _SUBJECT_TAGS.sub("", subject))[-1].lower().split())
 
 
-def _title(line: str) -> str:
-    """The words between two lines of dashes. Empty if it is no such line."""
+def _separator_title(line: str) -> str:
+    """Returns the words between the dashes of a line such as "--- Title ---", or "" for any other line."""
     title = line.strip(" -_–—=*|")
     start = line.find(title)
     return title if start >= 3 and len(line) - start - len(title) >= 3 else ""
 
 
-def _is_about(title: str, what: "re.Pattern[str]") -> bool:
+def _is_message_title(title: str, what: "re.Pattern[str]") -> bool:
+    """Returns whether the title is short, and contains both a match of ``what`` and a word for "message"."""
     return (
         len(title) < 60
         and len(re.split(r" |\d", title)) < 5

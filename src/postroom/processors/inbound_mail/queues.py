@@ -1,4 +1,4 @@
-"""Mails that have arrived."""
+"""The queue of incoming mail, and its payload."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from postroom import Queue
 
 @dataclass
 class Arrived:
-    """A mail as it came, for one of its recipients. ``sender`` is the envelope's: empty for bounces."""
+    """An unparsed mail, for one of its recipients. ``sender`` is the envelope sender, which is empty for bounces."""
 
     sender: str
     recipient: str
@@ -15,6 +15,6 @@ class Arrived:
 
 
 MAX_BYTES = 14 * 2**20
-"""Of an event. The largest mail, as base64 in JSON, fits: see accept.LARGEST."""
+"""The maximum size of an event. It fits a mail of ``accept.LARGEST`` bytes as base64 in JSON."""
 
 inbound_mails = Queue("inbound_mail", Arrived, max_bytes=MAX_BYTES)

@@ -1,16 +1,16 @@
-"""Removes what stands below a person's text: signatures, disclaimers, and lines that phones and mailing lists add."""
+"""Removes signatures, disclaimers, and the lines that phones and mailing lists add to a mail."""
 
 import re
 from collections.abc import Iterator
 from itertools import pairwise, takewhile
 
-from .additions import LINK, is_added, is_disclaimer, is_warning
+from .additions import LINK, is_client_signature, is_disclaimer, is_external_sender_warning
 from .html import Line, Mark
 from .phrases import GREETING
 
-MOST_LINES = 15  # of a signature or a disclaimer
+MAX_SIGNATURE_LINES = 15  # also the limit for a disclaimer
 
-RULE = re.compile(r"\s*(?:[-_]{2,}|[=*~#+]{3,}|[–—]+|[━─═＝＊]{3,}|(?:-=)+-?|ᐧ)\s*")
+HORIZONTAL_RULE = re.compile(r"\s*(?:[-_]{2,}|[=*~#+]{3,}|[–—]+|[━─═＝＊]{3,}|(?:-=)+-?|ᐧ)\s*")
 _CLOSING = re.compile(
     r"(?:[\w&]+[ ,/]+){0,3}(?:regards|wishes|sincerely|faithfully|truly|respectfully|cheers|thanks|thank you|thx"
     r"|service|best|grüßen?|grüssen?|gruß|gruss|mfg|lg|vg|danke|dank|cordialement|salutations|merci|vous|saludos?"
@@ -28,23 +28,24 @@ _CONTACT = re.compile(
     r"|gmbh|ltd|llc|inc|corp|s\.a\.|b\.v\.|skype|via mobile)\b",
     re.IGNORECASE,
 )
-"""What stands in a signature: a phone number, an address, a title or a company."""
+"""Matches the contact details of a signature: a phone number, an email or web address, a job title or a company."""
 
-_NEW = re.compile(
+_INFORMATION = re.compile(
     r"(?:\w+ )?(?:new|neue[rs]?|nouve(?:au|lle)|nuev[oa]|nov[oa]|nuov[oa]|nieuwe?|nytt|nya|nowy|nový|новый|yeni)\b"
     r"(?! (?:york|delhi|zealand|jersey|orleans|business))|(?:p\.?s|cc|fyi|nb)\b|新しい|新的"
     r"|(?:account|konto|order|bestell|auftrag|customer|kunden|invoice|rechnung|serial|serien|tracking|sendung|ticket|code"
     r"|pin|passw|iban|booking)\w*\b.*\d|(?:[^\s\d]+ )?[#a-z-]*\d{4,7}$",
     re.IGNORECASE,
 )
-"""A line that tells something, such as "My new number: …" or "Order 17"."""
+"""Matches a line that is part of the message although it resembles a signature, such as "My new number: …" or "Order
+17"."""
 
-_LIST = re.compile(
+_MAILING_LIST = re.compile(
     r"mailing[ -]?list|mailman/listinfo|liste de diffusion|lista de (?:correo|discuss)|groups\.io"
     r"|^you received this message because",
     re.IGNORECASE,
 )
-_ADDRESS = re.compile(r"(?i)add?res|anschrift|direcci|indirizz|адрес|\bcall|ruf|num[bm]er|below")
+_MENTIONS_CONTACT = re.compile(r"(?i)add?res|anschrift|direcci|indirizz|адрес|\bcall|ruf|num[bm]er|below")
 _ABBREVIATION = re.compile(r"\b(?:inc|ltd|corp|co|s\.a|b\.v|ph\.d)\.$", re.IGNORECASE)
 _SENTENCE = re.compile(
     r"(?<!\.)[.!?:。！？：؟।]$|\d:\d\d|\d [A-Z]\w+ 20\d\d|[<>=] ?\d|[\u3040-\u309f]{3}|[了吗请請]"
@@ -53,65 +54,77 @@ _SENTENCE = re.compile(
 _PARTICLES = re.compile(r"\b(?:of|at|and|for|de|du|des|der|van|von|und|für|et|di|da|y|via)\b")
 
 
-def without_additions(lines: list[Line]) -> list[Line]:
-    """Without the lines and paragraphs that phones, mail servers and mailing lists have added."""
+def strip_boilerplate(lines: list[Line]) -> list[Line]:
+    """Returns the lines without those that phones, mail servers and mailing lists have added."""
     texts = [line.text for line in lines]
-    added = {number for number, text in enumerate(texts) if is_added(text)}
+    added = {number for number, text in enumerate(texts) if is_client_signature(text)}
     added |= {number + 1 for number in added if LINK.fullmatch("".join(texts[number + 1 : number + 2]))}
     start = 0
     for end, text in enumerate([*texts, ""]):
-        if not text or RULE.fullmatch(text[:100]):
-            if 0 < end - start <= MOST_LINES and not is_announced(texts, start):
-                added.update(_added_to_paragraph(texts, start, end))
+        if not text or HORIZONTAL_RULE.fullmatch(text[:100]):
+            if 0 < end - start <= MAX_SIGNATURE_LINES and not is_announced(texts, start):
+                added.update(_boilerplate_in_paragraph(texts, start, end))
             start = end + 1
-    return trimmed([line for number, line in enumerate(lines) if number not in added])
+    return strip_trailing_blanks([line for number, line in enumerate(lines) if number not in added])
 
 
-def _added_to_paragraph(texts: list[str], start: int, end: int) -> Iterator[int]:
-    """A person's words may be directly above or below such lines, so only a line that was wrapped goes on."""
+def _boilerplate_in_paragraph(texts: list[str], start: int, end: int) -> Iterator[int]:
+    """Yields the indexes in the paragraph ``texts[start:end]`` that belong to a mailing list's footer, a disclaimer
+    or an external sender warning. It includes the rule above a footer.
+
+    The sender's own words may directly precede or follow a disclaimer or warning, so one extends only over lines that
+    look wrapped."""
     rule = texts[start - 1] if start else ""
-    is_list = (len(rule) >= 20 or rule == "--") and any(_LIST.search(text[:200]) for text in texts[start : start + 2])
+    is_list = (len(rule) >= 20 or rule == "--") and any(
+        _MAILING_LIST.search(text[:200]) for text in texts[start : start + 2]
+    )
     if is_list and 1 < end - start <= 5 and re.search("@|://", "".join(texts[start:end])):
         yield from range(start - 1, end)
     breaks = [at for at in range(start + 1, end) if not re.fullmatch(".{55,100}[^.!?]", texts[at - 1])]
     for first, last in pairwise([start, *breaks, end]):
         text = " ".join(texts[first:last])[:4000]
-        if (is_disclaimer(text) and not _only_greets(texts[:first])) or (first < 3 and is_warning(text)):
+        if (is_disclaimer(text) and not _is_only_greeting(texts[:first])) or (
+            first < 3 and is_external_sender_warning(text)
+        ):
             yield from range(first, last)
 
 
-def without_signature(lines: list[Line], sender: str) -> list[Line]:
-    """A signature is at the end, has no sentence, and begins with a line of dashes or with a name."""
+def strip_signature(lines: list[Line], sender: str) -> list[Line]:
+    """Returns the lines without the signature at their end. ``sender`` is the From header.
+
+    A signature contains no sentence, and begins with a line of dashes or with a name. If neither dashes nor the mail
+    client mark it, the name is kept and only the contact details below it are removed."""
     texts = [line.text for line in lines]
-    written = [number for number, text in enumerate(texts) if text][-MOST_LINES:]
+    written = [number for number, text in enumerate(texts) if text][-MAX_SIGNATURE_LINES:]
     if [texts[number] for number in written[:-1]] == ["--"] and not _SENTENCE.search(texts[written[-1]]):
         return []  # Gmail puts the signature by itself below the quote.
-    tail = list(takewhile(lambda number: _is_detail(texts[number], sender), reversed(written)))[::-1]
-    if tail and not _can_end([texts[number] for number in tail], sender):
+    tail = list(takewhile(lambda number: _is_signature_line(texts[number], sender), reversed(written)))[::-1]
+    if tail and not _can_end_signature([texts[number] for number in tail], sender):
         return lines
     for place, number in enumerate(tail):
         text, below = texts[number], [texts[each] for each in tail[place + 1 :]]
         if is_announced(texts, number):
             break
         has_contact = any(map(_CONTACT.search, below))
-        if RULE.fullmatch(text):
-            if texts.count(text) == 1 and _is_below_rule(texts[number - 1 : number], text, below, sender):
-                return trimmed(lines[:number])
+        if HORIZONTAL_RULE.fullmatch(text):
+            if texts.count(text) == 1 and _is_signature_below_rule(texts[number - 1 : number], text, below, sender):
+                return strip_trailing_blanks(lines[:number])
         elif lines[number].mark is Mark.SIGNATURE:
             is_name = " " in text and text.istitle() and not any(is_name_of(sender, each) for each in below)
             if is_name_of(sender, text) or (has_contact and is_name):
-                return trimmed(lines[:number])
-        elif has_contact and _signs(text, [texts[each] for each in written if each < number], sender):
+                return strip_trailing_blanks(lines[:number])
+        elif has_contact and _is_sign_off(text, [texts[each] for each in written if each < number], sender):
             return lines[: number + 1]
     return lines
 
 
-def _is_detail(text: str, sender: str) -> bool:
-    """Whether the line can be part of a signature. Names, titles and companies have capitals."""
-    if len(text) > 120 or text.startswith(">") or _NEW.match(text):
+def _is_signature_line(text: str, sender: str) -> bool:
+    """Returns whether the line can be part of a signature: a closing, a rule, the sender's name, or a short or mostly
+    capitalized line that is no sentence."""
+    if len(text) > 120 or text.startswith(">") or _INFORMATION.match(text):
         return False
     closes = _CLOSING.fullmatch(text) and text[-1] not in ".?"
-    if closes or RULE.fullmatch(text) or is_name_of(sender, text):
+    if closes or HORIZONTAL_RULE.fullmatch(text) or is_name_of(sender, text):
         return True
     if _SENTENCE.search(_ABBREVIATION.sub("", text)) or not any(map(str.isalnum, text)):
         return False
@@ -121,16 +134,23 @@ def _is_detail(text: str, sender: str) -> bool:
     return 4 * small <= len(words) or (is_short and (len(text) < 16 or small < 2))
 
 
-def _can_end(tail: list[str], sender: str) -> bool:
-    """Whether a signature can end like this. Words below its contacts, such as "Wrong Size", can be the answer."""
+def _can_end_signature(tail: list[str], sender: str) -> bool:
+    """Returns whether the last of these lines can be the end of a signature. Words below the contact details, such as
+    "Wrong Size", may be the actual answer."""
     text = tail[-1]
-    if is_name_of(sender, text) or _CONTACT.search(text) or RULE.fullmatch(text) or _CLOSING.fullmatch(tail[-2:][0]):
+    if (
+        is_name_of(sender, text)
+        or _CONTACT.search(text)
+        or HORIZONTAL_RULE.fullmatch(text)
+        or _CLOSING.fullmatch(tail[-2:][0])
+    ):
         return True
     return bool(re.search(r"\d.* | .*\d|, ", text)) if re.search(r"[@\d]", "".join(tail)) else len(tail) > 1
 
 
-def _is_below_rule(above: list[str], rule: str, below: list[str], sender: str) -> bool:
-    """Whether these lines are a signature. People also write headings, tables and remarks with dashes."""
+def _is_signature_below_rule(above: list[str], rule: str, below: list[str], sender: str) -> bool:
+    """Returns whether the lines ``below`` a horizontal rule are a signature. People also use dashes for headings,
+    tables and remarks."""
     if any(is_name_of(sender, text) for text in below):
         return is_name_of(sender, below[0]) or _CLOSING.fullmatch(below[0]) is not None
     if any(map(_CONTACT.search, below)):
@@ -140,38 +160,44 @@ def _is_below_rule(above: list[str], rule: str, below: list[str], sender: str) -
     return rule == "--" and len(names) == 1 and names[0] != names[0].upper() and not continues
 
 
-def _signs(name: str, above: list[str], sender: str) -> bool:
-    """Whether the sender signs with this line. An address below a name can be part of the answer."""
-    if _only_greets(above) or _ADDRESS.search("".join(above[-2:])):
+def _is_sign_off(name: str, above: list[str], sender: str) -> bool:
+    """Returns whether the line ``name`` is the name with which the sender signs the text ``above``. It is not if that
+    text is only a greeting or mentions an address or a number, because the details below may then be the answer."""
+    if _is_only_greeting(above) or _MENTIONS_CONTACT.search("".join(above[-2:])):
         return False
     if _CLOSING.fullmatch(above[-1][:60]):
         return not _is_somebody_else(name, sender)
     return above[-1].endswith((".", "!", "?")) and (is_name_of(sender, name) or name.startswith("--"))
 
 
-def _only_greets(texts: list[str]) -> bool:
+def _is_only_greeting(texts: list[str]) -> bool:
+    """Returns whether the first 50 lines are all greetings or blank."""
     return all(GREETING.fullmatch(text[:60]) for text in filter(None, texts[:50]))
 
 
 def _is_somebody_else(name: str, sender: str) -> bool:
+    """Returns whether the From header ``sender`` has a full name that shares no word with ``name``."""
     known = set(re.findall(r"\w{2,}", sender.rpartition("<")[0].lower()))
     return len(known) > 1 and known.isdisjoint(re.findall(r"\w+", name.lower()))
 
 
 def is_name_of(sender: str, line: str) -> bool:
+    """Returns whether the line consists only of words from the display name or the local part of the From header
+    ``sender``."""
     words = line.lower().replace(".", " ").strip(" -–—~,*").split()
     return words != [] and set(words) <= set(re.split(r'[\s",<.]', sender.lower().rpartition("@")[0]))
 
 
 def is_announced(texts: list[str], number: int) -> bool:
-    """Whether the person presents what begins at this line, as with "I have got this:"."""
+    """Returns whether the text just above line ``number`` ends with a colon, as in "I have got this:". The sender has
+    then included what follows on purpose."""
     above = "".join(" ".join(texts[max(0, number - 3) : number])[-100:].split()[-1:])
     return above.endswith((":", "：")) and not above.startswith(":")  # ":+1:" is an emoji.
 
 
-def trimmed(lines: list[Line]) -> list[Line]:
-    """Without empty lines and rules at the end."""
+def strip_trailing_blanks(lines: list[Line]) -> list[Line]:
+    """Returns the lines without the blank lines and horizontal rules at their end."""
     end = len(lines)
-    while end and (not lines[end - 1].text or RULE.fullmatch(lines[end - 1].text[:100])):
+    while end and (not lines[end - 1].text or HORIZONTAL_RULE.fullmatch(lines[end - 1].text[:100])):
         end -= 1
     return lines[:end]

@@ -1,5 +1,5 @@
-"""Who is online: add ``"postroom.processors.presence"`` to INSTALLED_APPS.
+"""Tracks who is online. To use it, add ``"postroom.processors.presence"`` to INSTALLED_APPS.
 
-The live servers report whose browsers are connected to the queue ``presence``. The worker keeps that in tables, and
-sends a live event to those who may see it: ``{"type": "presence", "online": ["7"], "offline": ["9"]}``, with users'
-ids."""
+Live servers report their connected users to the queue ``presence``. The worker stores the reports, and sends each
+change as a live event to the audiences that may see it: ``{"type": "presence", "online": ["7"], "offline": ["9"]}``,
+with user ids."""

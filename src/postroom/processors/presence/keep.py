@@ -1,3 +1,5 @@
+"""Deletes a user's presence data."""
+
 from typing import Any
 
 from django.db import transaction
@@ -9,8 +11,8 @@ from .status import announce, online
 
 
 def forget(user: Any) -> None:
-    """Deletes what is stored about the user (or the id), who is offline from now on. If a browser of the user stays
-    connected, that is stored again, until it is closed."""
+    """Deletes the presence data of a user (or user id), and announces that the user is offline. If one of the user's
+    browsers stays connected, the next report stores that connection again."""
     name = id_of(user)
     with transaction.atomic():
         was_online = online([name])

@@ -1,15 +1,15 @@
-"""Which users are connected to which live server, and who does not want it to be seen."""
+"""The users connected to each live server, and the users who hide their online status."""
 
 from django.db import models
 
 
 class Connected(models.Model):
-    """A user with at least one browser connected to this live server. The server repeats it. So if a row becomes old,
-    its server was killed."""
+    """A user with at least one browser connected to a live server. The server refreshes the row regularly, so a stale
+    row means that the server was killed."""
 
     server = models.CharField(max_length=100)
     user = models.CharField(max_length=64)
-    seen = models.FloatField(db_index=True)  # when the server said it last, in seconds since the epoch
+    seen = models.FloatField(db_index=True)  # time of the last report, in seconds since the epoch
 
     class Meta:
         db_table = "presence_connected"
@@ -17,7 +17,7 @@ class Connected(models.Model):
 
 
 class Hidden(models.Model):
-    """A user who appears to be offline."""
+    """A user who has chosen to appear offline."""
 
     user = models.CharField(max_length=64, primary_key=True)
 

@@ -1,4 +1,4 @@
-"""What the live servers report."""
+"""The queue to which live servers report connected users."""
 
 from dataclasses import dataclass, field
 
@@ -7,8 +7,10 @@ from postroom import Queue
 
 @dataclass
 class Changes:
-    """``came``: users with a browser that is connected to ``server``. They are reported again every two minutes, so a
-    report that is lost does no lasting harm. ``left``: users whose last browser has been gone for some seconds."""
+    """A report from the live server ``server``.
+
+    ``came`` lists users with a connected browser. They are reported again every two minutes, so a lost report does no
+    lasting harm. ``left`` lists users whose last browser disconnected some seconds ago."""
 
     server: str
     came: list[str] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""Asking who is online, and hiding it."""
+"""Reads, hides and announces the online status of users."""
 
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -14,28 +14,28 @@ from postroom.processors.users import id_of
 
 from .models import Connected, Hidden
 
-AT_ONCE = 500
-"""Users in one event, so that it does not become too large."""
+MAX_USERS_PER_EVENT = 500
+"""Limits the size of a live event."""
 
-GONE_AFTER = 300.0
-"""Seconds after the last report that somebody is connected. Live servers repeat it every 120, and their clocks may
-differ."""
+OFFLINE_AFTER = 300.0
+"""Seconds after the last report at which a user counts as offline. Live servers report every 120 seconds, and their
+clocks may differ."""
 
 
 def online(users: Iterable[Any]) -> set[str]:
-    """The ids, as text, of those of these users who are online and do not hide it."""
+    """Returns the ids, as text, of the given users who are online and do not hide it."""
     names = [id_of(user) for user in users]
-    connected = Connected.objects.filter(user__in=names, seen__gte=time.time() - GONE_AFTER)
+    connected = Connected.objects.filter(user__in=names, seen__gte=time.time() - OFFLINE_AFTER)
     return set(connected.values_list("user", flat=True)) - hidden(names)
 
 
 def hidden(users: Iterable[Any]) -> set[str]:
-    """The ids, as text, of those of these users who hide whether they are online."""
+    """Returns the ids, as text, of the given users who hide their online status."""
     return set(Hidden.objects.filter(user__in=[id_of(user) for user in users]).values_list("user", flat=True))
 
 
 def hide(user: Any) -> None:
-    """From now on the user appears to be offline."""
+    """Makes the user appear offline until ``show`` is called, and announces the change."""
     with transaction.atomic():
         was_online = online([user])
         Hidden.objects.get_or_create(user=id_of(user))
@@ -43,25 +43,26 @@ def hide(user: Any) -> None:
 
 
 def show(user: Any) -> None:
-    """Others may see again whether the user is online."""
+    """Makes the user's online status visible again, and announces it if the user is online."""
     with transaction.atomic():
         Hidden.objects.filter(user=id_of(user)).delete()
         announce(online([user]), set())
 
 
 def announce(came: set[str], left: set[str]) -> None:
-    """Sends the change to every audience that may see it, one event for each."""
+    """Sends live events to each audience, saying which of the users it may see came online or went offline."""
     if not came and not left:
         return
-    for audience, users in _audiences()(sorted(came | left)).items():
+    for audience, users in _audiences_function()(sorted(came | left)).items():
         names = sorted(str(user) for user in users)
-        for start in range(0, len(names), AT_ONCE):
-            some = names[start : start + AT_ONCE]
+        for start in range(0, len(names), MAX_USERS_PER_EVENT):
+            some = names[start : start + MAX_USERS_PER_EVENT]
             online, offline = ([name for name in some if name in group] for group in (came, left))
             send_event({"type": "presence", "online": online, "offline": offline}, to=audience)
 
 
-def _audiences() -> Callable[[list[str]], Mapping[str, Iterable[Any]]]:
+def _audiences_function() -> Callable[[list[str]], Mapping[str, Iterable[Any]]]:
+    """Returns the function that PRESENCE_AUDIENCES names. Raises ImproperlyConfigured if the setting is missing."""
     path = getattr(settings, "PRESENCE_AUDIENCES", None)
     if path is None:
         raise ImproperlyConfigured(

@@ -1,4 +1,4 @@
-"""Keeps the tables, and says who came and who left."""
+"""The worker that stores presence reports and announces who came online or went offline."""
 
 from django.db import transaction
 
@@ -6,15 +6,16 @@ from postroom import assign_queue, current_event
 
 from .models import Connected
 from .queues import Changes, presence
-from .status import GONE_AFTER, announce, hidden
+from .status import OFFLINE_AFTER, announce, hidden
 
 
 @assign_queue(presence, timeout=30)
 def note_changes(event: Changes) -> None:
-    """Repeated events change nothing."""
+    """Stores a live server's report, deletes stale connections, and announces the users whose status changed. A
+    repeated event changes nothing."""
     with transaction.atomic():
-        now = current_event().published  # reports that waited in the queue are judged by the time they were sent
-        old = Connected.objects.filter(seen__lt=now - GONE_AFTER)
+        now = current_event().published  # not the current time: the report may have waited in the queue
+        old = Connected.objects.filter(seen__lt=now - OFFLINE_AFTER)
         changed = {*event.came, *event.left, *old.values_list("user", flat=True)}
         before = _connected(changed)
         old.delete()
@@ -28,4 +29,5 @@ def note_changes(event: Changes) -> None:
 
 
 def _connected(users: set[str]) -> set[str]:
+    """Returns those of the user ids that are connected to any live server."""
     return set(Connected.objects.filter(user__in=users).values_list("user", flat=True))

@@ -1,5 +1,7 @@
-"""What the answers of push services can mean for a notification. Two more are Postroom's own: ``Bury`` if the service
-will never accept it for this device, and ``Retry`` if it is busy or has named a time to come back."""
+"""The HTTP response of a push service, and the exceptions for a failed delivery.
+
+Senders also raise Postroom's ``Bury`` if the service will never accept the notification for this device, and
+``Retry`` if the service is rate limiting or has named a time to retry."""
 
 import json
 from typing import Any
@@ -7,8 +9,8 @@ from typing import Any
 from msgspec import Struct
 
 
-class Answer(Struct):
-    """A response. The names of its ``headers`` are in lower case."""
+class Response(Struct):
+    """An HTTP response. The names in ``headers`` are in lower case."""
 
     status: int
     headers: dict[str, str]
@@ -16,7 +18,7 @@ class Answer(Struct):
 
     @property
     def json(self) -> dict[str, Any]:
-        """The JSON object in the body. Empty if there is none."""
+        """The JSON object in the body, or an empty dictionary if the body is not one."""
         try:
             content = json.loads(self.body)
         except ValueError:
@@ -28,8 +30,8 @@ class Answer(Struct):
 
 
 class Gone(Exception):
-    """The device did not exist any more at the time ``since``, in seconds since the epoch. If it has registered
-    later, it stays."""
+    """The device was no longer registered with its service at the time ``since``, in seconds since the epoch. It is
+    deleted unless it has registered again after that."""
 
     def __init__(self, since: float, reason: str) -> None:
         super().__init__(reason)
@@ -37,8 +39,8 @@ class Gone(Exception):
 
 
 class Later(Exception):
-    """The service is broken or away, or was a moment ago. This is a failed attempt."""
+    """The service is failing or unreachable, or requests to it are paused. This counts as a failed attempt."""
 
 
 class Refused(Exception):
-    """The service does not accept our requests, so somebody must correct the settings."""
+    """The credentials for the service are missing or were rejected, so the settings must be corrected."""

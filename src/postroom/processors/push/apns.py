@@ -13,11 +13,11 @@ from .answers import Gone, Refused
 from .client import Client
 from .models import Device, Kind
 from .queues import DevicePush
-from .signing import read_key, signed
+from .signing import encode_jwt, read_key
 
 HOSTS = {Kind.APNS.value: "api.push.apple.com", Kind.APNS_SANDBOX.value: "api.sandbox.push.apple.com"}
 
-NOT_ACCEPTED = {
+CONFIGURATION_ERRORS = {
     "BadCertificate",
     "BadCertificateEnvironment",
     "BadEnvironmentKeyIdInToken",
@@ -29,16 +29,18 @@ NOT_ACCEPTED = {
     "TopicDisallowed",
     "UnrelatedKeyIdInToken",
 }
-"""The reasons that better settings would remove. With all others, Apple would refuse the same notification again."""
+"""The error reasons that are caused by wrong settings. After any other, a retry would be rejected again."""
 
-RENEWED = 40 * 60.0
-"""Seconds after which we sign a new token. Apple accepts a token for an hour, and wants at least 20 minutes between
-two of them."""
+TOKEN_RENEWAL_INTERVAL = 40 * 60.0
+"""Seconds after which a new provider token is signed. Apple accepts a token for an hour, and requires at least 20
+minutes between two of them."""
 
 
 class APNs:
+    """Sends notifications to Apple devices."""
+
     def __init__(self, client: Client) -> None:
-        """Raises Refused if a setting is missing or wrong."""
+        """Reads the PUSH_APNS_… settings and the signing key. Raises Refused if one is missing or wrong."""
         self._client = client
         names = ("PUSH_APNS_KEY", "PUSH_APNS_KEY_ID", "PUSH_APNS_TEAM_ID", "PUSH_APNS_TOPIC")
         file, self._key_id, self._team, self._topic = (str(getattr(settings, name, "")) for name in names)
@@ -52,8 +54,10 @@ class APNs:
         self._signed = 0.0
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
+        """Sends a notification or a withdrawal to the device. Apple stores a notification for ``lifetime`` seconds if
+        the device is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
         url = f"https://{HOSTS[device.kind]}/3/device/{device.address}"
-        body = json.dumps(content(push), ensure_ascii=False).encode()
+        body = json.dumps(payload(push), ensure_ascii=False).encode()
         fixed = {"apns-topic": self._topic, **headers(push, lifetime)}
         token = self._current_token()
         answer = await self._client.post(url, {"authorization": f"bearer {token}", **fixed}, body)
@@ -66,22 +70,23 @@ class APNs:
             since = answer.json.get("timestamp")  # in milliseconds
             raise Gone(time.time() if since is None else since / 1000, str(answer))
         if answer.status != 200:
-            if answer.json.get("reason") not in NOT_ACCEPTED:
+            if answer.json.get("reason") not in CONFIGURATION_ERRORS:
                 raise Bury(f"APNs answered {answer}")
             raise Refused(f"APNs answered {answer}: check the settings PUSH_APNS_… and the clock of this machine")
 
     def _current_token(self) -> str:
+        """Returns the provider token, after signing a new one if it is due."""
         now = time.time()
-        if not self._signed <= now < self._signed + RENEWED:
+        if not self._signed <= now < self._signed + TOKEN_RENEWAL_INTERVAL:
             self._signed = now
-            self._token = signed({"iss": self._team, "iat": int(now)}, self._key, kid=self._key_id)
+            self._token = encode_jwt({"iss": self._team, "iat": int(now)}, self._key, kid=self._key_id)
         return self._token
 
 
 def headers(push: DevicePush, lifetime: int) -> dict[str, str]:
-    """The headers that do not depend on the app."""
+    """Returns the APNs headers for a notification or a withdrawal, except for the topic and the authorization."""
     if push.notification is None:
-        # Apple keeps one notification for a phone that is offline. This one must not take its place.
+        # Apple stores only one notification for an offline device, and a withdrawal must not replace it.
         return {"apns-push-type": "background", "apns-priority": "5", "apns-expiration": "0"}
     return {
         "apns-push-type": "alert",
@@ -91,8 +96,9 @@ def headers(push: DevicePush, lifetime: int) -> dict[str, str]:
     }
 
 
-def content(push: DevicePush) -> dict[str, Any]:
-    """What the app receives. To withdraw a notification, Apple offers only to wake the app, which must do it."""
+def payload(push: DevicePush) -> dict[str, Any]:
+    """Returns the APNs payload. A withdrawal is a background notification, because only the app itself can remove a
+    notification."""
     shown = push.notification
     if shown is None:
         return {"aps": {"content-available": 1}, "withdraw": push.id}

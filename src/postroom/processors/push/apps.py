@@ -9,7 +9,7 @@ class PushConfig(config.ProcessorConfig):
     verbose_name = "Push"
 
     def ready(self) -> None:
-        from .devices import signed_out
+        from .devices import unregister_on_logout
 
         super().ready()
-        user_logged_out.connect(signed_out, dispatch_uid="postroom.push")
+        user_logged_out.connect(unregister_on_logout, dispatch_uid="postroom.push")

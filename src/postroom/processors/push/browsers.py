@@ -18,16 +18,18 @@ from .client import Client
 from .devices import check_endpoint
 from .models import Device
 from .queues import DevicePush
-from .signing import authorization, point, public_key
+from .signing import authorization, public_key, public_key_bytes
 
 
 class Browsers:
+    """Sends notifications to browsers by Web Push."""
+
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
-        """``lifetime``: seconds for which the push service keeps it for a browser that is offline. Raises what
-        ``answers`` has."""
+        """Encrypts a notification and sends it to the browser's push service, which stores it for ``lifetime``
+        seconds if the browser is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
         assert push.notification is not None
         shown = push.notification
         content = {"title": shown.title, "body": shown.body, "url": shown.url, "tag": shown.tag, "sent": push.sent}
@@ -38,7 +40,7 @@ class Browsers:
             check_endpoint(device.address)  # again, because the setting may have changed
             receiver, auth = map(urlsafe_base64_decode, (device.public_key, device.auth))
             body = encrypt(json.dumps(content, ensure_ascii=False).encode(), receiver, auth)
-        except ValueError as error:  # the keys can be wrong too
+        except ValueError as error:  # an unknown push service, or invalid keys
             raise Gone(started, str(error)) from error
         headers = {
             "Authorization": authorization(device.address),
@@ -59,11 +61,11 @@ class Browsers:
 
 
 def encrypt(content: bytes, receiver: bytes, auth: bytes) -> bytes:
-    """The body of a request, as RFC 8291 describes it. ``receiver`` and ``auth`` are the keys of the subscription.
-    Raises ValueError if ``receiver`` is no public key."""
+    """Returns the request body with ``content`` encrypted as RFC 8291 specifies. ``receiver`` and ``auth`` are the
+    subscription's public key and authentication secret. Raises ValueError if ``receiver`` is not a public key."""
     salt = os.urandom(16)
     sender = ec.generate_private_key(ec.SECP256R1())
-    ours = point(sender)
+    ours = public_key_bytes(sender)
     shared = sender.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), receiver))
     secret = HKDF(SHA256(), 32, auth, b"WebPush: info\0" + receiver + ours).derive(shared)
     key = HKDF(SHA256(), 16, salt, b"Content-Encoding: aes128gcm\0").derive(secret)

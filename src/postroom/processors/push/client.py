@@ -1,7 +1,7 @@
-"""Requests to the push services.
+"""The HTTP/2 client for the push services.
 
-httpcore2 speaks HTTP/2: up to 100 requests at a time share a connection, which stays open. It is the lower half of
-httpx2, which would log the address of each request, and with it the devices' secrets."""
+Up to 100 concurrent requests share a connection, which stays open. This uses httpcore2 and not httpx2, which is built
+on it, because httpx2 logs the URL of each request, and the URLs contain the devices' secrets."""
 
 import asyncio
 import logging
@@ -16,114 +16,124 @@ import httpcore2
 
 from postroom import Retry
 
-from .answers import Answer, Later
+from .answers import Later, Response
 
-logging.getLogger("hpack").setLevel(logging.INFO)  # on DEBUG it logs the paths of requests, with the devices' secrets
+# At DEBUG it logs request paths, which contain the devices' secrets.
+logging.getLogger("hpack").setLevel(logging.INFO)
 
-PATIENCE = 20.0
+REQUEST_TIMEOUT = 20.0
 """Seconds that a request may take."""
-AWAY = 30.0
-"""Seconds without requests to a service that could not be reached. Otherwise each batch would wait for it."""
-BUSY = (429, 406)
-"""Answers to too many requests. 406 is Microsoft's."""
-TOO_MANY = 60.0
-"""Seconds without requests after such an answer, unless the service names a time."""
-BROKEN, APPLE_BROKEN = 10.0, 900.0
-"""The same after an answer 5xx."""
-APPLE_TOKEN = 1200.0
-"""The same if we have signed tokens too often."""
-LONGEST = 86_400.0
-"""Seconds of such a pause, whatever the service wants."""
-SHORT = 2.0
-"""A request waits for the end of a pause that has so few seconds left."""
-IDLE = 1800.0
-"""Seconds that an unused connection stays open. Apple wants connections to stay open for long."""
+UNREACHABLE_PAUSE = 30.0
+"""Seconds for which requests to an unreachable service are paused. Otherwise each batch would wait for it."""
+RATE_LIMIT_STATUSES = (429, 406)
+"""The status codes for too many requests. Microsoft uses 406."""
+RATE_LIMIT_PAUSE = 60.0
+"""Seconds for which requests are paused after such a status, unless the service sends Retry-After."""
+SERVER_ERROR_PAUSE, APPLE_SERVER_ERROR_PAUSE = 10.0, 900.0
+"""Seconds for which requests are paused after a 5xx status, unless the service sends Retry-After."""
+APPLE_TOKEN_PAUSE = 1200.0
+"""Seconds for which requests are paused after Apple reports that provider tokens were renewed too often."""
+MAX_PAUSE = 86_400.0
+"""The longest pause in seconds, whatever the service asks for."""
+MAX_PAUSE_WAIT = 2.0
+"""If a pause ends within this many seconds, a request waits for its end instead of failing."""
+KEEPALIVE_EXPIRY = 1800.0
+"""Seconds that an idle connection stays open. Apple asks for long-lived connections."""
 
-TIMEOUTS = {"connect": 5.0, "read": 10.0, "write": 10.0, "pool": PATIENCE}
+TIMEOUTS = {"connect": 5.0, "read": 10.0, "write": 10.0, "pool": REQUEST_TIMEOUT}
 
 
 class Client:
-    """For one event loop. It uses the proxy of the variable HTTPS_PROXY, if there is one."""
+    """An HTTP/2 client that pauses requests to services that are failing or rate limiting. An instance belongs to one
+    event loop. It uses the proxy in the environment variable HTTPS_PROXY, if that is set."""
 
     def __init__(self) -> None:
         self._pool = _new_pool()
-        self._has_dead = False
+        self._has_failed_connections = False
         self.pauses: dict[str, float] = {}
-        """Services that want to be left alone, and until when, in seconds since the epoch. The keys are the last 32
-        characters of their hosts, as many as the database has room for."""
-        self._broken: set[str] = set()  # those of them that have only answered 5xx
-        self._away: dict[str, float] = {}  # the same for hosts that this machine cannot reach
+        """The time until which each service is paused, in seconds since the epoch. The keys are the last 32
+        characters of the hosts, because the database column is that long."""
+        self._failing: set[str] = set()  # services that are paused only because of a 5xx status
+        self._unreachable_until: dict[str, float] = {}  # pauses of hosts that this machine cannot reach
 
     async def close(self) -> None:
         await self._pool.aclose()
 
-    async def tidy(self) -> None:
-        """Call this from time to time, when no request is under way. httpcore2 keeps connections that have failed,
-        and counts them, until it may open no more. So after a failure we begin with a new pool."""
-        if self._has_dead:
-            self._has_dead = False
+    async def reset_failed_pool(self) -> None:
+        """Replaces the connection pool if a connection has failed. Call it regularly, while no request is in flight.
+
+        httpcore2 keeps failed connections and counts them toward its limit, until it can open no more."""
+        if self._has_failed_connections:
+            self._has_failed_connections = False
             await self._pool.aclose()
             self._pool = _new_pool()
 
-    async def post(self, url: str, headers: dict[str, str], body: bytes) -> Answer:
-        """Raises Retry if the service is busy, or is broken and says for how long, and Later if it is broken or
-        cannot be reached. If it is to be left alone for long, this raises Later and sends nothing."""
+    async def post(self, url: str, headers: dict[str, str], body: bytes) -> Response:
+        """Sends a POST request, and returns the response unless it is a rate limit or a server error.
+
+        Raises Retry after a rate limit, or after a 5xx status with Retry-After. Raises Later after other 5xx
+        statuses, or if the service is unreachable. These failures usually pause the service. While more than
+        ``MAX_PAUSE_WAIT`` seconds of a pause are left, this raises Later and sends nothing."""
         host = urlsplit(url).netloc
         service = host[-32:]
-        while (left := max(self.pauses.get(service, 0.0), self._away.get(host, 0.0)) - time.time()) > 0:
-            if left > SHORT:
+        while (left := max(self.pauses.get(service, 0.0), self._unreachable_until.get(host, 0.0)) - time.time()) > 0:
+            if left > MAX_PAUSE_WAIT:
                 raise Later(f"{host} was busy or away a moment ago")
             await asyncio.sleep(left)
         self.pauses.pop(service, None)
-        self._broken.discard(service)
+        self._failing.discard(service)
         try:
             answer = await self._request(url, headers, body)
-        except _LOST as error:
+        except _DISCONNECT_ERRORS as error:
             raise Later(f"{host} closed the connection: {error}") from error
-        except _AWAY as error:
-            self._away[host] = time.time() + AWAY
+        except _UNREACHABLE_ERRORS as error:
+            self._unreachable_until[host] = time.time() + UNREACHABLE_PAUSE
             raise Later(f"{host} cannot be reached: {type(error).__name__} {error}".strip()) from error
-        is_busy = answer.status in BUSY
-        if not is_busy and answer.status < 500:
-            if service in self._broken:  # it works, so the error concerned another notification
-                self._broken.remove(service)
+        is_rate_limited = answer.status in RATE_LIMIT_STATUSES
+        if not is_rate_limited and answer.status < 500:
+            if service in self._failing:  # the service works: the 5xx concerned another notification
+                self._failing.remove(service)
                 self.pauses.pop(service, None)
             return answer
-        named = _retry_after(answer.headers.get("retry-after", ""))
-        wait = _usual_wait(host, answer) if named is None else named
-        if not is_busy and named is None and service not in self.pauses:
-            self._broken.add(service)
-        if wait and not (is_busy and _is_for_device(answer)):
-            self.pauses[service] = max(self.pauses.get(service, 0.0), time.time() + min(wait, LONGEST))
-        if after := wait if is_busy else named:
-            # Not all devices at the same moment.
-            raise Retry(f"{host} answered {answer}", after=min(after, LONGEST) * random.uniform(1, 1.2))
+        retry_after = _retry_after(answer.headers.get("retry-after", ""))
+        wait = _default_pause(host, answer) if retry_after is None else retry_after
+        if not is_rate_limited and retry_after is None and service not in self.pauses:
+            self._failing.add(service)
+        if wait and not (is_rate_limited and _is_device_rate_limit(answer)):
+            self.pauses[service] = max(self.pauses.get(service, 0.0), time.time() + min(wait, MAX_PAUSE))
+        if after := wait if is_rate_limited else retry_after:
+            # The jitter spreads the retries of many devices.
+            raise Retry(f"{host} answered {answer}", after=min(after, MAX_PAUSE) * random.uniform(1, 1.2))
         raise Later(f"{host} answered {answer}")
 
-    async def _request(self, url: str, headers: dict[str, str], body: bytes, is_first: bool = True) -> Answer:
+    async def _request(self, url: str, headers: dict[str, str], body: bytes, is_first: bool = True) -> Response:
+        """Sends one POST request, and repeats it once if the service has closed the connection."""
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(REQUEST_TIMEOUT):
                 response = await self._pool.request(
                     "POST", url, headers=list(headers.items()), content=body, extensions={"timeout": TIMEOUTS}
                 )
-        except (*_LOST, *_AWAY) as error:
-            self._has_dead = True
-            if is_first and isinstance(error, _LOST):  # services close connections that were idle
+        except (*_DISCONNECT_ERRORS, *_UNREACHABLE_ERRORS) as error:
+            self._has_failed_connections = True
+            if is_first and isinstance(error, _DISCONNECT_ERRORS):  # services close connections that were idle
                 return await self._request(url, headers, body, is_first=False)
             raise
         given = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers}
-        return Answer(response.status, given, response.content)
+        return Response(response.status, given, response.content)
 
 
-_LOST = (httpcore2.ReadError, httpcore2.WriteError, httpcore2.ProtocolError)
-_AWAY = (httpcore2.ConnectError, httpcore2.ProxyError, httpcore2.TimeoutException, TimeoutError)
+_DISCONNECT_ERRORS = (httpcore2.ReadError, httpcore2.WriteError, httpcore2.ProtocolError)
+_UNREACHABLE_ERRORS = (httpcore2.ConnectError, httpcore2.ProxyError, httpcore2.TimeoutException, TimeoutError)
 
 
 def _new_pool() -> httpcore2.AsyncConnectionPool:
-    return httpcore2.AsyncConnectionPool(proxy=_proxy(), http2=True, max_connections=20, keepalive_expiry=IDLE)
+    return httpcore2.AsyncConnectionPool(
+        proxy=_proxy(), http2=True, max_connections=20, keepalive_expiry=KEEPALIVE_EXPIRY
+    )
 
 
 def _proxy() -> httpcore2.Proxy | None:
+    """Returns the HTTPS proxy that the environment names, or None."""
     given = getproxies().get("https")
     if not given:
         return None
@@ -132,25 +142,27 @@ def _proxy() -> httpcore2.Proxy | None:
     return httpcore2.Proxy(f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}", auth=auth)
 
 
-def _usual_wait(host: str, answer: Answer) -> float:
-    """The seconds that the service's documentation names."""
+def _default_pause(host: str, answer: Response) -> float:
+    """Returns the seconds to pause after an error response without Retry-After, as the service's documentation
+    recommends."""
     if answer.json.get("reason") == "TooManyProviderTokenUpdates":
-        return APPLE_TOKEN
-    if answer.status in BUSY:
-        return TOO_MANY
-    return APPLE_BROKEN if host.endswith(".push.apple.com") else BROKEN
+        return APPLE_TOKEN_PAUSE
+    if answer.status in RATE_LIMIT_STATUSES:
+        return RATE_LIMIT_PAUSE
+    return APPLE_SERVER_ERROR_PAUSE if host.endswith(".push.apple.com") else SERVER_ERROR_PAUSE
 
 
-def _is_for_device(answer: Answer) -> bool:
-    """Whether only this device gets too much. Otherwise we send too much in all."""
+def _is_device_rate_limit(answer: Response) -> bool:
+    """Returns whether a rate limit applies only to this device, and not to all our requests."""
     return answer.json.get("reason") == "TooManyRequests" or b"device" in answer.body.lower()
 
 
 def _retry_after(value: str) -> float | None:
-    """The seconds in a header Retry-After, which is a number or a date. None if the service names no time."""
+    """Returns the seconds to wait according to a Retry-After header, which is a number or a date. Returns None if the
+    value is empty or invalid."""
     try:
         if value.isdecimal():
             return float(value)
         return max(0.0, (parsedate_to_datetime(value) - datetime.now(UTC)).total_seconds())
-    except (TypeError, ValueError):  # there is none, or the date has no time zone
+    except (TypeError, ValueError):  # no date, or a date without a time zone
         return None

@@ -1,4 +1,4 @@
-"""Which devices a user has, and whether they may be used."""
+"""Registers users' devices, and decides which of them may receive notifications."""
 
 import hashlib
 import re
@@ -17,27 +17,27 @@ from postroom.processors.users import find_users, id_of
 
 from .models import Device, Kind, SwitchedOff
 
-MOST = 20
-"""Devices of a user. The ones that registered last are kept."""
+MAX_DEVICES = 20
+"""Devices per user. The most recently registered ones are kept."""
 
-SERVICES = (
+DEFAULT_BROWSER_SERVICES = (
     "fcm.googleapis.com",  # Chrome, and all others that are built on Chromium
     "jmt17.google.com",  # their beta, dev and canary versions
     "updates.push.services.mozilla.com",
     ".push.apple.com",
     ".notify.windows.com",
 )
-"""The push services of browsers. A name that begins with a dot stands for all hosts that end in it."""
+"""The hosts of the browsers' push services. A name that begins with a dot matches all its subdomains."""
 
 SESSION_KEY = "postroom_push"
-"""In the session of a browser that has registered: the digest of its address."""
+"""The session key under which a registered browser's address digest is stored."""
 
 
 def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
-    """Registers a browser, by what ``toJSON()`` of its PushSubscription returns.
+    """Registers a browser. ``subscription`` is what ``toJSON()`` of its PushSubscription returns.
 
-    Raises ValueError if that is malformed, or if its push service is not in the setting PUSH_BROWSER_SERVICES.
-    Raises PermissionDenied if the browser is registered already, but with other keys: then the address was stolen."""
+    Raises ValueError if that is malformed, or if its push service is not in the setting PUSH_BROWSER_SERVICES. Raises
+    PermissionDenied if the endpoint is already registered with other keys, which means that it was stolen."""
     endpoint, keys = subscription.get("endpoint"), subscription.get("keys")
     if not isinstance(endpoint, str) or not isinstance(keys, dict) or len(endpoint) > 2000:
         raise ValueError("a subscription has an endpoint and keys")
@@ -45,18 +45,18 @@ def register_browser(user: Any, subscription: Mapping[str, Any]) -> None:
     public_key, auth = (str(keys.get(name, "")).rstrip("=") for name in ("p256dh", "auth"))
     if len(public_key) != 87 or len(auth) != 22:  # 65 and 16 bytes
         raise ValueError("the keys of a subscription are p256dh and auth")
-    from .signing import public_key as server_key  # imports much
+    from .signing import public_key as server_key  # imported late, because cryptography is slow to import
 
     name = id_of(user)
-    session = session_of(find_users([name]).get(name))
+    session = auth_hash(find_users([name]).get(name))
     _register(user, Kind.BROWSER, endpoint, auth, public_key=public_key, server_key=server_key(), session=session)
 
 
 def register_apns(user: Any, token: str, *, sandbox: bool = False) -> None:
-    """Registers an app on an Apple device by its device token, in hexadecimal. ``sandbox``: the app was installed by
-    Xcode, and not by TestFlight or the App Store. Raises ValueError if it is no device token.
+    """Registers an app on an Apple device by its hexadecimal device token. Pass ``sandbox=True`` if the app was
+    installed by Xcode, and not by TestFlight or the App Store. Raises ValueError if the token is malformed.
 
-    Call it whenever the app starts: tokens change, and devices that do not register any more are deleted."""
+    Call it whenever the app starts: tokens change, and devices that stop registering are deleted."""
     if not 32 <= len(token) <= 400 or not set(token.lower()) <= set("0123456789abcdef"):
         raise ValueError("a device token of APNs consists of hexadecimal digits")
     _register(user, Kind.APNS_SANDBOX if sandbox else Kind.APNS, token.lower())
@@ -71,69 +71,71 @@ def register_fcm(user: Any, identity: str) -> None:
 
 
 def unregister(user: Any, address: str | None = None) -> None:
-    """Removes a device of this user, for example when somebody signs out in an app. ``address``: the device token,
-    the Firebase id, or the endpoint of a browser's subscription. Without it, all devices of the user are removed."""
+    """Removes a device of this user, for example when the user signs out in an app. ``address`` is the device token,
+    the Firebase id, or the endpoint of a browser's subscription. Without it, all the user's devices are removed."""
     devices = Device.objects.filter(user=id_of(user))
     if address is not None:
-        devices = devices.filter(digest__in=(digest_of(address), digest_of(address.lower())))
+        devices = devices.filter(digest__in=(address_digest(address), address_digest(address.lower())))
     devices.delete()
 
 
 def switch_off(user: Any) -> None:
-    """From now on this user gets no notifications on any device."""
+    """Disables notifications on all the user's devices."""
     SwitchedOff.objects.get_or_create(user=id_of(user))
 
 
 def switch_on(user: Any) -> None:
-    """The user gets notifications again."""
+    """Enables notifications for the user again."""
     SwitchedOff.objects.filter(user=id_of(user)).delete()
 
 
 def is_on(user: Any) -> bool:
-    """Whether the user gets notifications. True until ``switch_off``."""
+    """Returns whether notifications are enabled for the user, which they are until ``switch_off`` is called."""
     return not SwitchedOff.objects.filter(user=id_of(user)).exists()
 
 
 def check_endpoint(endpoint: str) -> None:
-    """Raises ValueError unless it belongs to a known push service. Otherwise anybody could make the worker send
-    requests to servers in your own network."""
+    """Raises ValueError unless the endpoint is an HTTPS URL of a known push service. Otherwise anybody could make the
+    worker send requests to servers in your own network."""
     parts = urlsplit(endpoint)
     host = parts.netloc
-    services = getattr(settings, "PUSH_BROWSER_SERVICES", SERVICES)
+    services = getattr(settings, "PUSH_BROWSER_SERVICES", DEFAULT_BROWSER_SERVICES)
     is_name = re.fullmatch(r"[a-z0-9.-]+", host)  # no port, no password, and no IP address in brackets
     known = is_name and any(host == each or (each.startswith(".") and host.endswith(each)) for each in services)
     if parts.scheme != "https" or not known or not endpoint.isascii() or not endpoint.isprintable():
         raise ValueError(f"{parts.scheme}://{host[:100]} is no known push service: see PUSH_BROWSER_SERVICES")
 
 
-def usable(keys: Iterable[int]) -> dict[int, Device]:
-    """The devices with these keys that may get notifications now. Not those of people who have switched them off or
-    whose account is not active, and no browser that registered before its user's password was changed."""
+def deliverable_devices(keys: Iterable[int]) -> dict[int, Device]:
+    """Returns those of the devices with these primary keys that may receive notifications now, keyed by primary key.
+
+    It leaves out the devices of users who are inactive or have disabled notifications, and browsers that registered
+    before their user's password was changed."""
     devices = Device.objects.in_bulk(list(keys))
     owners = {device.user for device in devices.values()}
     off = set(SwitchedOff.objects.filter(user__in=owners).values_list("user", flat=True))
     users = find_users(owners - off)
 
-    def may_get(device: Device) -> bool:
+    def is_deliverable(device: Device) -> bool:
         user = users.get(device.user)
-        is_signed_in = device.kind != Kind.BROWSER or device.session == session_of(user)
+        is_signed_in = device.kind != Kind.BROWSER or device.session == auth_hash(user)
         return device.user not in off and is_signed_in and (user is None or user.is_active)
 
-    return {key: device for key, device in devices.items() if may_get(device)}
+    return {key: device for key, device in devices.items() if is_deliverable(device)}
 
 
-def session_of(user: Any | None) -> str:
-    """What all sessions of this user have in common until the password is changed. Empty for somebody whom the user
-    model does not know."""
+def auth_hash(user: Any | None) -> str:
+    """Returns Django's session authentication hash, which changes with the password, or "" for an unknown user."""
     return "" if user is None else str(user.get_session_auth_hash())
 
 
-def digest_of(address: str) -> str:
+def address_digest(address: str) -> str:
+    """Returns the SHA-256 digest by which a device's address is looked up."""
     return hashlib.sha256(address.encode()).hexdigest()
 
 
-def signed_out(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
-    """When somebody signs out, this browser gets no more of their notifications."""
+def unregister_on_logout(sender: object, request: HttpRequest | None, user: Any, **_: object) -> None:
+    """Unregisters the browser in which a user signs out. It receives Django's signal ``user_logged_out``."""
     session = getattr(request, "session", None)
     digest = (session or {}).get(SESSION_KEY)
     if digest and user is not None:
@@ -141,16 +143,19 @@ def signed_out(sender: object, request: HttpRequest | None, user: Any, **_: obje
 
 
 def _register(user: Any, kind: Kind, address: str, auth: str = "", **keys: str) -> None:
-    """A device belongs to the user who has registered it last: several people may use one phone."""
+    """Creates or updates the device, and deletes the user's oldest devices beyond ``MAX_DEVICES``. Raises
+    PermissionDenied if the device is registered with another ``auth``.
+
+    A device belongs to the user who registered it last, because several people may share a phone."""
     name, now = id_of(user), time.time()
     fresh = {"user": name, "kind": kind, "address": address, "registered": now, **keys}
     with transaction.atomic():
         rows = Device.objects.select_for_update()
-        device, is_new = rows.get_or_create(digest=digest_of(address), defaults={**fresh, "auth": auth})
+        device, is_new = rows.get_or_create(digest=address_digest(address), defaults={**fresh, "auth": auth})
         if not is_new:
-            # Only this browser and we know ``auth``.
+            # ``auth`` is a secret that only the browser and this server know.
             if not constant_time_compare(device.auth, auth):
                 raise PermissionDenied("this browser is registered with other keys")
             rows.filter(pk=device.pk).update(**fresh)
         newest = Device.objects.filter(user=name).order_by("-registered", "-pk").values_list("pk", flat=True)
-        Device.objects.filter(pk__in=list(newest[MOST : 2 * MOST])).delete()
+        Device.objects.filter(pk__in=list(newest[MAX_DEVICES : 2 * MAX_DEVICES])).delete()

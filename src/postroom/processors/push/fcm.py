@@ -12,18 +12,20 @@ from django.conf import settings
 from postroom import Bury
 
 from . import apns
-from .answers import Answer, Gone, Refused
+from .answers import Gone, Refused, Response
 from .client import Client
 from .models import Device
 from .queues import DevicePush
-from .signing import read_key, signed
+from .signing import encode_jwt, read_key
 
 SCOPE = "https://www.googleapis.com/auth/firebase.messaging"
 
 
 class FCM:
+    """Sends notifications to apps through Firebase Cloud Messaging."""
+
     def __init__(self, client: Client) -> None:
-        """Raises Refused if the service account is missing or wrong."""
+        """Reads the service account in PUSH_FCM_ACCOUNT. Raises Refused if it is missing or wrong."""
         self._client = client
         file = getattr(settings, "PUSH_FCM_ACCOUNT", None)
         if not file:
@@ -42,11 +44,13 @@ class FCM:
         self._expires = 0.0
 
     async def send(self, device: Device, push: DevicePush, lifetime: int) -> None:
-        body = json.dumps({"message": message(device.address, push, lifetime)}).encode()
+        """Sends a notification or a withdrawal to the device. Google stores it for ``lifetime`` seconds if the device
+        is offline. Raises Gone, Refused, Bury, and what ``Client.post`` raises."""
+        body = json.dumps({"message": build_message(device.address, push, lifetime)}).encode()
         started = time.time()
         token = await self._current_token()
         answer = await self._post(token, body)
-        if answer.status == 401 and b"THIRD_PARTY_AUTH_ERROR" not in answer.body:  # that one is about Apple's key
+        if answer.status == 401 and b"THIRD_PARTY_AUTH_ERROR" not in answer.body:  # that error concerns the APNs key
             if token == self._token:  # else another request has renewed it
                 self._expires = 0.0
             answer = await self._post(await self._current_token(), body)
@@ -61,20 +65,25 @@ class FCM:
             raise Bury(f"FCM answered {answer}")
         raise Refused(f"FCM answered {answer}: check that PUSH_FCM_ACCOUNT is of the app's Firebase project")
 
-    async def _post(self, token: str, body: bytes) -> Answer:
+    async def _post(self, token: str, body: bytes) -> Response:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         return await self._client.post(self._url, headers, body)
 
     async def _current_token(self) -> str:
+        """Returns the OAuth access token, after renewing it if it has expired."""
         async with self._renewing:
             if time.time() >= self._expires:
-                await self._renew()
+                await self._renew_token()
             return self._token
 
-    async def _renew(self) -> None:
+    async def _renew_token(self) -> None:
+        """Obtains a new OAuth access token. Raises Refused if Google rejects the service account."""
         now = int(time.time())
         claims = {"iss": self._email, "scope": SCOPE, "aud": self._token_url, "iat": now, "exp": now + 3600}
-        form = {"grant_type": "urn:ietf:params:oauth:grant-type:jwt-bearer", "assertion": signed(claims, self._key)}
+        form = {
+            "grant_type": "urn:ietf:params:oauth:grant-type:jwt-bearer",
+            "assertion": encode_jwt(claims, self._key),
+        }
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         answer = await self._client.post(self._token_url, headers, urlencode(form).encode())
         if answer.status != 200:
@@ -84,13 +93,14 @@ class FCM:
         self._expires = now + granted["expires_in"] - 300
 
 
-def message(address: str, push: DevicePush, lifetime: int) -> dict[str, Any]:
-    """A message for one app. Installation ids are replacing registration tokens, which contain a colon."""
+def build_message(address: str, push: DevicePush, lifetime: int) -> dict[str, Any]:
+    """Returns the FCM message for one device. An ``address`` with a colon is a registration token; any other is an
+    installation id, which replaces those tokens."""
     target = {"token" if ":" in address else "fid": address}
-    apple = {"headers": apns.headers(push, lifetime), "payload": apns.content(push)}
+    apple = {"headers": apns.headers(push, lifetime), "payload": apns.payload(push)}
     shown = push.notification
     if shown is None:
-        # Google wants high priority only for what people see at once.
+        # Google reserves high priority for messages that the user sees at once.
         android = {"priority": "normal", "ttl": f"{lifetime}s"}
         return {**target, "data": {"withdraw": push.id}, "android": android, "apns": apple}
     return {

@@ -1,4 +1,4 @@
-"""How long devices are kept, and forgetting a user."""
+"""Deletes expired devices and withdrawals, and a user's push data."""
 
 import time
 from typing import Any
@@ -9,15 +9,15 @@ from postroom.processors.users import id_of
 
 from .models import Device, SwitchedOff, Withdrawn
 
-LIFETIME = 86400.0
-"""Seconds. A notification that could not be delivered for so long is dropped, by us and by the push services."""
+NOTIFICATION_TTL = 86400.0
+"""Seconds after which an undelivered notification is dropped, by the worker and by the push services."""
 
-KEPT = 90 * 86400.0
-"""Seconds that a device is kept after it has registered, by default."""
+DEFAULT_DEVICE_RETENTION = 90 * 86400.0
+"""The default of PUSH_KEEP_DEVICES: seconds for which a device is kept after its last registration."""
 
 
 def forget(user: Any) -> None:
-    """Deletes all that is stored about the user (or the id). Notifications on their way then find no device."""
+    """Deletes all push data of a user (or user id). Notifications that are still queued then find no device."""
     for model in (Device, SwitchedOff, Withdrawn):
         model._default_manager.filter(user=id_of(user)).delete()
 
@@ -26,5 +26,7 @@ def delete_old() -> None:
     """Deletes devices that have not registered for PUSH_KEEP_DEVICES seconds, and old withdrawals. The worker calls
     it each hour."""
     now = time.time()
-    Device.objects.filter(registered__lt=now - float(getattr(settings, "PUSH_KEEP_DEVICES", KEPT))).delete()
-    Withdrawn.objects.filter(at__lt=now - LIFETIME).delete()
+    Device.objects.filter(
+        registered__lt=now - float(getattr(settings, "PUSH_KEEP_DEVICES", DEFAULT_DEVICE_RETENTION))
+    ).delete()
+    Withdrawn.objects.filter(at__lt=now - NOTIFICATION_TTL).delete()

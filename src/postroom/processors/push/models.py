@@ -1,9 +1,12 @@
-"""Devices, and what was withdrawn or switched off. Users are their ids as text, times are seconds since the epoch."""
+"""Devices, withdrawn notifications and opt-outs. Users are stored as their ids, and times as seconds since the
+epoch."""
 
 from django.db import models
 
 
 class Kind(models.TextChoices):
+    """The push service through which a device is reached."""
+
     BROWSER = "browser"
     APNS = "apns"
     APNS_SANDBOX = "apns-sandbox"
@@ -16,21 +19,22 @@ class Device(models.Model):
     user = models.CharField(max_length=64, db_index=True)
     kind = models.CharField(max_length=12, choices=Kind)
     address = models.TextField()  # APNs: the device token. FCM: the installation id or token. Browsers: the endpoint
-    digest = models.CharField(max_length=64, unique=True)  # of the address, which is too long for an index
-    public_key = models.CharField(max_length=100, blank=True)  # these four only of browsers
+    digest = models.CharField(max_length=64, unique=True)  # SHA-256 of the address, which is too long to index
+    public_key = models.CharField(max_length=100, blank=True)  # this and the next three: browsers only
     auth = models.CharField(max_length=50, blank=True)
-    server_key = models.CharField(max_length=100, blank=True)  # ours, to which it has subscribed
-    session = models.CharField(max_length=64, blank=True)  # see ``session_of``
-    registered = models.FloatField(db_index=True)  # the last time
+    server_key = models.CharField(max_length=100, blank=True)  # the VAPID public key that it subscribed with
+    session = models.CharField(max_length=64, blank=True)  # see ``devices.auth_hash``
+    registered = models.FloatField(db_index=True)  # time of the last registration
 
     class Meta:
         db_table = "push_device"
 
 
 class Withdrawn(models.Model):
-    """A notification that a user has read elsewhere. Copies that are still on their way are not sent any more.
+    """A notification that a user has read elsewhere. Its copies that are still queued are not sent.
 
-    Without a user, it is a push service that wants nothing until ``at``: see ``Client.pauses``."""
+    A row with an empty ``user`` instead records that the push service ``identity`` is paused until ``at``, so that
+    all workers share ``Client.pauses``."""
 
     user = models.CharField(max_length=64, db_index=True)
     identity = models.CharField(max_length=32, db_index=True)
@@ -41,7 +45,7 @@ class Withdrawn(models.Model):
 
 
 class SwitchedOff(models.Model):
-    """A user who wants no notifications on any device."""
+    """A user who has disabled notifications on all devices."""
 
     user = models.CharField(max_length=64, primary_key=True)
 

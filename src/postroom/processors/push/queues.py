@@ -1,4 +1,4 @@
-"""Notifications on their way."""
+"""The queues of push notifications, and their payloads."""
 
 from dataclasses import dataclass
 
@@ -7,10 +7,10 @@ from postroom import Queue
 
 @dataclass(frozen=True)
 class Notification:
-    """What a device shows. ``url``: where a click leads, a path or a full address of your own site.
+    """What a device displays. ``url`` is opened on a click, and is a path or a full URL of your own site.
 
-    ``tag``: a later notification with the same tag replaces this one on the device. Without a tag, each stands
-    alone."""
+    A later notification with the same ``tag`` replaces this one on the device. One without a tag is never
+    replaced."""
 
     title: str
     body: str = ""
@@ -20,8 +20,8 @@ class Notification:
 
 @dataclass(frozen=True)
 class Push:
-    """For all devices of these users. Devices show notifications with the same ``id`` only once. Without a
-    notification, the one with this id is withdrawn."""
+    """A notification for all devices of these users. A device displays only one notification per ``id``. If
+    ``notification`` is None, the notification with this id is withdrawn."""
 
     users: list[str]
     id: str
@@ -30,8 +30,8 @@ class Push:
 
 @dataclass(frozen=True)
 class DevicePush:
-    """The same for one device, which is the key of a ``Device``, as long as it belongs to this user. ``sent``: when
-    the application sent it, in seconds since the epoch."""
+    """A ``Push`` for one device. ``device`` is the primary key of a ``Device``, and nothing is sent if that no longer
+    belongs to ``user``. ``sent`` is when the application sent it, in seconds since the epoch."""
 
     device: int
     user: str
@@ -41,4 +41,4 @@ class DevicePush:
 
 
 pushes = Queue("push", Push)
-device_pushes = Queue("push_devices", DevicePush, max_attempts=60, backoff=10)  # for about a day
+device_pushes = Queue("push_devices", DevicePush, max_attempts=60, backoff=10)  # retries for about a day

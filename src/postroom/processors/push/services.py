@@ -1,4 +1,4 @@
-"""All push services, over one client."""
+"""Dispatches each notification to the push service of its device."""
 
 import asyncio
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from .queues import DevicePush
 
 Service = Browsers | APNs | FCM
 
-BY_KIND: dict[str, type[Service]] = {
+SERVICE_CLASSES: dict[str, type[Service]] = {
     Kind.BROWSER.value: Browsers,
     Kind.APNS.value: APNs,
     Kind.APNS_SANDBOX.value: APNs,
@@ -21,20 +21,21 @@ BY_KIND: dict[str, type[Service]] = {
 
 
 class Services:
-    """For one event loop."""
+    """The senders for all push services, created on first use and sharing one client. An instance belongs to one
+    event loop."""
 
     def __init__(self) -> None:
         self.client = Client()
         self._services: dict[type[Service], Service] = {}
 
     async def send_all(self, pushes: Iterable[tuple[Device, DevicePush, int]]) -> list[Exception | None]:
-        """Sends to all at the same time. The integers are the lifetimes in seconds. Returns what each has raised:
-        something of ``answers``, or an unexpected exception."""
-        await self.client.tidy()
+        """Sends each (device, push, lifetime in seconds) concurrently. Returns, in the same order, the exception that
+        each raised, or None if it succeeded."""
+        await self.client.reset_failed_pool()
         return await asyncio.gather(*(self._send(*each) for each in pushes))
 
     async def _send(self, device: Device, push: DevicePush, lifetime: int) -> Exception | None:
-        kind = BY_KIND[device.kind]
+        kind = SERVICE_CLASSES[device.kind]
         try:
             if kind not in self._services:
                 self._services[kind] = kind(self.client)

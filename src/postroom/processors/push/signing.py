@@ -1,5 +1,5 @@
-"""How we prove to the push services who we are: signed tokens (JSON Web Tokens, RFC 7519), and our own key for Web
-Push (VAPID, RFC 8292), which browsers subscribe to."""
+"""Authenticates requests to the push services, with JSON Web Tokens (RFC 7519) and with the VAPID key (RFC 8292) that
+browsers subscribe to."""
 
 import json
 import time
@@ -19,8 +19,9 @@ from django.utils.http import urlsafe_base64_decode, urlsafe_base64_encode
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
-def signed(claims: dict[str, Any], key: Key, **header: str) -> str:
-    """A token, signed with ES256 or RS256, according to the key."""
+def encode_jwt(claims: dict[str, Any], key: Key, **header: str) -> str:
+    """Returns a JSON Web Token with these claims and extra header fields, signed with RS256 for an RSA key and ES256
+    otherwise."""
     algorithm = "RS256" if isinstance(key, rsa.RSAPrivateKey) else "ES256"
     parts = ({"typ": "JWT", "alg": algorithm, **header}, claims)
     text = ".".join(urlsafe_base64_encode(json.dumps(part).encode()) for part in parts)
@@ -36,51 +37,55 @@ def _signature(text: bytes, key: Key) -> bytes:
 
 @cache
 def read_key(pem: bytes) -> Key:
-    """Raises ValueError. It is cached because it checks the key, which takes long for RSA."""
+    """Parses a private key in PEM format. Raises ValueError unless it is an elliptic curve or RSA key. The result is
+    cached, because validating an RSA key is slow."""
     key = load_pem_private_key(pem, password=None)
     if not isinstance(key, Key):
         raise ValueError("this is a key of another kind")
     return key
 
 
-ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-"""Private keys of the curve P-256 are smaller."""
+P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+"""The order of the curve P-256. Every private key is smaller."""
 
-HOURS_12 = 12 * 3600
+HALF_DAY = 12 * 3600
 
 
 def public_key() -> str:
-    """The key that browsers subscribe to, in base64url."""
-    return urlsafe_base64_encode(point(_read(_private_key())))
+    """Returns the VAPID public key, which browsers subscribe to, in base64url."""
+    return urlsafe_base64_encode(public_key_bytes(_decode_private_key(_private_key())))
 
 
 def authorization(endpoint: str) -> str:
-    """The header Authorization for a request to this endpoint."""
+    """Returns the Authorization header for a Web Push request to this endpoint."""
     contact = getattr(settings, "PUSH_CONTACT", None) or f"mailto:{parseaddr(settings.DEFAULT_FROM_EMAIL)[1]}"
-    return _signed_for(urlsplit(endpoint).netloc, contact, _private_key(), int(time.time()) // HOURS_12)
+    return _vapid_header(urlsplit(endpoint).netloc, contact, _private_key(), int(time.time()) // HALF_DAY)
 
 
-def point(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """The public half of a key, as browsers and push services want it."""
+def public_key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Returns the key's public key as an uncompressed point, the format that browsers and push services expect."""
     return key.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
 
 @lru_cache(maxsize=100)
-def _signed_for(host: str, contact: str, key: str, half_day: int) -> str:
-    """The same for half a day. It is valid for 11 hours more, because services accept 24 at most."""
-    claims = {"aud": f"https://{host}", "exp": (half_day + 2) * HOURS_12 - 3600, "sub": contact}
-    return f"vapid t={signed(claims, _read(key))}, k={public_key()}"
+def _vapid_header(host: str, contact: str, key: str, half_day: int) -> str:
+    """Returns the VAPID Authorization header, which is cached for the 12-hour period number ``half_day``. The token
+    expires 11 hours after that period, because services accept at most 24 hours."""
+    claims = {"aud": f"https://{host}", "exp": (half_day + 2) * HALF_DAY - 3600, "sub": contact}
+    return f"vapid t={encode_jwt(claims, _decode_private_key(key))}, k={public_key()}"
 
 
 def _private_key() -> str:
-    """In base64url. By default it comes from SECRET_KEY, so that there is nothing to set up."""
+    """Returns the VAPID private key in base64url. It is PUSH_VAPID_KEY, or else derived from SECRET_KEY, so that no
+    setup is needed."""
     given = getattr(settings, "PUSH_VAPID_KEY", None)
     if given:
         return str(given)
     number = int.from_bytes(salted_hmac("postroom.processors.push", "", algorithm="sha512").digest())
-    return urlsafe_base64_encode((number % (ORDER - 1) + 1).to_bytes(32))
+    return urlsafe_base64_encode((number % (P256_ORDER - 1) + 1).to_bytes(32))
 
 
 @lru_cache(maxsize=2)
-def _read(key: str) -> ec.EllipticCurvePrivateKey:
+def _decode_private_key(key: str) -> ec.EllipticCurvePrivateKey:
+    """Returns the P-256 private key that this base64url text encodes."""
     return ec.derive_private_key(int.from_bytes(urlsafe_base64_decode(key)), ec.SECP256R1())

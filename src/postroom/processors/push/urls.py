@@ -1,4 +1,4 @@
-"""``path("push/", include("postroom.processors.push.urls"))``"""
+"""The URLs for browsers. Include them with ``path("push/", include("postroom.processors.push.urls"))``."""
 
 from django.urls import path
 

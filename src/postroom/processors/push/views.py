@@ -1,5 +1,7 @@
-"""What ``push.js`` talks to, and the file itself. They are not among the static files, because browsers accept a
-service worker only from the site's own address, and because ``push.js`` looks for the rest beside itself."""
+"""The views that register browsers and serve ``push.js`` and ``worker.js``.
+
+The scripts are not static files, because browsers accept a service worker only from the site's own origin, and
+because ``push.js`` finds the other URLs relative to its own."""
 
 import json
 import time
@@ -14,28 +16,28 @@ from django.views.decorators.http import conditional_page, require_http_methods,
 
 from postroom.processors.users import id_of
 
-from .devices import SESSION_KEY, digest_of, register_browser, session_of, unregister
+from .devices import SESSION_KEY, address_digest, auth_hash, register_browser, unregister
 from .models import Device
 
-RENEWED = 86400.0
-"""Seconds after which a browser registers again, so that we know that it is still used."""
+REGISTRATION_RENEWAL_INTERVAL = 86400.0
+"""Seconds after which a browser registers again, which shows that it is still in use."""
 
 
-@login_not_required  # a script needs an answer, not the page to sign in
+@login_not_required  # a script needs a 403, not a redirect to the login page
 @require_http_methods(["GET", "POST", "DELETE"])
 def browser(request: HttpRequest) -> HttpResponse:
-    """POST registers this browser for the user who is signed in, and DELETE removes it. GET says what is needed for
-    that."""
+    """Registers (POST) or unregisters (DELETE) this browser for the signed-in user. GET returns the user's id, the
+    VAPID public key, a CSRF token and the state of the registration."""
     if not request.user.is_authenticated:
         raise PermissionDenied
     if request.method == "GET":
-        from .signing import public_key  # imports much
+        from .signing import public_key  # imported late, because cryptography is slow to import
 
         registered = Device.objects.filter(
             user=id_of(request.user),
             digest=request.session.get(SESSION_KEY, ""),
-            session=session_of(request.user),
-            registered__gt=time.time() - RENEWED,
+            session=auth_hash(request.user),
+            registered__gt=time.time() - REGISTRATION_RENEWAL_INTERVAL,
         )
         known = {
             "user": id_of(request.user),
@@ -53,7 +55,7 @@ def browser(request: HttpRequest) -> HttpResponse:
             request.session.pop(SESSION_KEY, None)
         else:
             register_browser(request.user, subscription)
-            request.session[SESSION_KEY] = digest_of(endpoint)
+            request.session[SESSION_KEY] = address_digest(endpoint)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         return HttpResponse(f"{type(error).__name__}: {error}", status=400, content_type="text/plain")
     return HttpResponse(status=204)
@@ -63,7 +65,7 @@ def browser(request: HttpRequest) -> HttpResponse:
 @require_safe
 @conditional_page
 def script(request: HttpRequest, file: str) -> HttpResponse:
-    """One of the two files in the folder ``browser``."""
+    """Serves a script from the directory ``browser``, with the site's URL prefix filled in."""
     content = (Path(__file__).parent / "browser" / file).read_text("utf-8")
     content = content.replace('const SITE = "/"', f"const SITE = {json.dumps(get_script_prefix())}")
     return HttpResponse(content, content_type="text/javascript", headers={"Cache-Control": "no-cache"})

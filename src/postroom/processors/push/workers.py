@@ -20,8 +20,8 @@ from postroom import (
 from postroom.processors.hourly import hourly
 
 from .answers import Gone
-from .devices import usable
-from .keep import LIFETIME, delete_old
+from .devices import deliverable_devices
+from .keep import NOTIFICATION_TTL, delete_old
 from .models import Device, Kind, Withdrawn
 from .queues import DevicePush, Push, device_pushes, pushes
 
@@ -33,11 +33,12 @@ log = logging.getLogger("postroom")
 
 @assign_queue(pushes, timeout=60, once=True)
 def find_devices(event: Push) -> None:
-    """Makes an event for each device. So if one device fails, the others get nothing twice."""
+    """Fans a push out into one event per device, so that a retry for one device sends nothing twice to the others. A
+    withdrawal is also recorded, and is not sent to browsers."""
     sent = current_event().published
     devices = Device.objects.filter(user__in=event.users)
     if event.notification is None:
-        owners = set(devices.values_list("user", flat=True))  # nobody who was forgotten in the meantime
+        owners = set(devices.values_list("user", flat=True))  # stores nothing about users forgotten meanwhile
         Withdrawn.objects.bulk_create(Withdrawn(user=user, identity=event.id, at=sent) for user in owners)
         devices = devices.exclude(kind=Kind.BROWSER)
     keys = devices.values_list("pk", "user")
@@ -48,7 +49,7 @@ def find_devices(event: Push) -> None:
 
 @assign_queue(device_pushes, batch_size=100, batch_seconds=0.02, timeout=120)
 class PushWorker(BatchWorker[DevicePush]):
-    """Sends to 100 devices at the same time."""
+    """Sends to up to 100 devices concurrently."""
 
     def start(self) -> None:
         self._loop = asyncio.Runner()
@@ -62,8 +63,10 @@ class PushWorker(BatchWorker[DevicePush]):
         self._loop.close()
 
     def consume_batch(self, events: list[DevicePush]) -> None:
-        """Raises if a device has failed. Postroom then calls it with each half of the batch, and so on, until the
-        devices that have failed are alone. In these calls nothing is sent again, because the outcomes are known."""
+        """Sends the batch, and raises the first error if any device failed.
+
+        Postroom then bisects the batch until each failed event is alone. Those calls send nothing again, because the
+        outcomes are remembered."""
         metas = current_events()
         if not all(meta.id in self._outcomes for meta in metas):
             self._delete_old()
@@ -75,20 +78,21 @@ class PushWorker(BatchWorker[DevicePush]):
             raise errors[0]
 
     def _send(self, metas: Sequence[Event], events: list[DevicePush]) -> None:
-        """Sends, and notes what became of each event. Then deletes the devices that do not exist any more."""
+        """Sends the events that are still deliverable, and stores each event's outcome in ``_outcomes``. Then shares
+        new pauses of services with other workers, and deletes the devices that no longer exist."""
         if self._services is None:
-            self._services = _services()
+            self._services = _create_services()
         now = time.time()
-        devices = usable(event.device for event in events)  # again, because events can wait for a day
+        devices = deliverable_devices(event.device for event in events)  # checked now: events can wait for a day
         rows = Withdrawn.objects.filter(identity__in={event.id for event in events}).order_by("at")
         withdrawn = {(user, identity): at for user, identity, at in rows.values_list("user", "identity", "at")}
         outcomes: dict[str, Exception | None] = {}
         todo = {}
         for meta, event in zip(metas, events, strict=True):
-            left = int(event.sent + LIFETIME - now)
+            left = int(event.sent + NOTIFICATION_TTL - now)
             outcomes[meta.id] = None if left > 0 else Drop("it is older than a day")
             device = devices.get(event.device)
-            if left <= 0 or device is None or device.user != event.user:  # somebody else may use it now
+            if left <= 0 or device is None or device.user != event.user:  # it may have a new owner
                 continue
             if event.sent >= withdrawn.get((event.user, event.id), 0.0):
                 todo[meta.id] = (device, event, left)
@@ -111,8 +115,9 @@ class PushWorker(BatchWorker[DevicePush]):
             Device.objects.filter(pk=pk, registered__lte=since).delete()
 
 
-def _services() -> "Services":
-    """Imports much, and most processes that could send never do."""
+def _create_services() -> "Services":
+    """Creates the push clients. They are imported late, because they are slow to import and most processes never
+    send. Raises ImproperlyConfigured if their packages are missing."""
     try:
         from .services import Services
     except ModuleNotFoundError as error:

@@ -1,4 +1,4 @@
-"""Django's tasks in Postroom's queues: add ``"postroom.processors.tasks"`` to INSTALLED_APPS, and set
+"""Runs Django's tasks in Postroom's queues. To use it, add ``"postroom.processors.tasks"`` to INSTALLED_APPS, and set
 
 TASKS = {"default": {"BACKEND": "postroom.processors.tasks.PostroomBackend"}}
 """

@@ -1,4 +1,5 @@
-"""Django's tasks, under the names of Django 6. Django 5.2 gets them from the package ``django-tasks``."""
+"""Re-exports Django's tasks API under its Django 6 names. With Django 5.2, it comes from the package
+``django-tasks``."""
 
 # mypy: implicit-reexport
 # ruff: noqa: F401

@@ -1,4 +1,4 @@
-"""The installed app. Many projects have an app called "tasks", so its label is another."""
+"""The app's configuration. Its label is "postroom_tasks", because many projects have an app called "tasks"."""
 
 from django.apps import AppConfig
 
@@ -9,7 +9,7 @@ class TasksConfig(AppConfig):
     verbose_name = "Tasks"
 
     def ready(self) -> None:
-        """Lets the schedules in the database check the tasks that they name."""
+        """Registers the check that validates the task and the arguments of a schedule in the database."""
         from postroom.django.schedules import payload_checks
 
         from .queues import check_payload, task_queues

@@ -29,16 +29,18 @@ from .options import OPTIONS, PostroomTask
 
 log = logging.getLogger(__name__)
 
-KEEP = 7 * 86400.0
-"""Seconds that results are kept, by default."""
+DEFAULT_RESULT_RETENTION = 7 * 86400.0
+"""The default of the option ``keep_results``: seconds for which results are kept."""
 
 
 class PostroomBackend(BaseTaskBackend):
-    """Enqueues a task as an event. In a transaction, the task and its result are part of it.
+    """A task backend that publishes each task as an event. In a transaction, the event and the stored result are part
+    of it.
 
-    OPTIONS: ``keep_results`` in seconds, and the arguments of ``Queue`` and ``assign_queue`` that are named in
-    ``OF_QUEUES`` and ``OF_WORKERS``. They apply to all of its queues. ``retry_rules`` may name exceptions, because
-    settings cannot import models. A task may replace some of them: see ``PostroomTask``."""
+    Its OPTIONS are ``keep_results`` in seconds, ``retry_rules``, and the arguments of ``Queue`` and ``assign_queue``
+    that ``QUEUE_OPTIONS`` and ``WORKER_OPTIONS`` list. They apply to all its queues. ``retry_rules`` may give
+    exceptions by their dotted paths, because settings cannot import models. A task may override some options: see
+    ``PostroomTask``."""
 
     task_class = PostroomTask
     supports_defer = True
@@ -48,19 +50,19 @@ class PostroomBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, dict(params))
-        self.keep = float(self.options.get("keep_results", KEEP))
+        self.keep = float(self.options.get("keep_results", DEFAULT_RESULT_RETENTION))
         self.supports_get_result = self.keep > 0
 
     def enqueue(
         self, task: "Task[Any, Any]", args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> "TaskResult[Any, Any]":
-        """Returns when the task is safe on disk, or part of the open transaction. Raises InvalidTask, TypeError for
-        arguments that are no JSON, and PostroomError."""
+        """Publishes the task, and returns its result once the event is durable or part of the open transaction.
+        Raises InvalidTask, TypeError for arguments that are not JSON serializable, and PostroomError."""
         from .models import StoredResult
-        from .results import change, check_arguments, new_result, save, task_at
+        from .results import check_arguments, import_task, new_result, save, set_fields
 
         self.validate_task(task)
-        if getattr(task_at(task.module_path), "func", None) is not task.func:
+        if getattr(import_task(task.module_path), "func", None) is not task.func:
             raise InvalidTask(f"no worker would find the task {task.module_path}: that name belongs to another")
         try:
             check_arguments(task, args, kwargs)
@@ -73,19 +75,22 @@ class PostroomBackend(BaseTaskBackend):
         call = TaskCall(task.module_path, result.args, result.kwargs, task.priority, task.run_after)
         delay = max(0.0, (task.run_after - now).total_seconds()) if task.run_after else 0.0
         with transaction.atomic(router.db_for_write(StoredResult)) if self.keep > 0 else nullcontext():
-            change(result, id=queue_json_publish(queue, call, delay=delay, timeout=getattr(task, "timeout", None)))
+            set_fields(
+                result, id=queue_json_publish(queue, call, delay=delay, timeout=getattr(task, "timeout", None))
+            )
             save(result, self.keep, new=True)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
     def retry_rules(self) -> dict[type[Exception], RetryRule]:
-        """The option ``retry_rules``, with exceptions instead of their names. Raises ImportError and AttributeError
-        if one does not exist."""
+        """Returns the option ``retry_rules``, with dotted paths resolved to exception classes. Raises ImportError or
+        AttributeError if one does not exist."""
         rules = self.options.get("retry_rules", {})
         return {resolve_name(kind) if isinstance(kind, str) else kind: rule for kind, rule in rules.items()}
 
     def get_result(self, result_id: str) -> "TaskResult[Any, Any]":
-        """Raises TaskResultDoesNotExist, and NotImplementedError if no results are kept."""
+        """Returns the stored result with this id. Raises TaskResultDoesNotExist, or NotImplementedError if this
+        backend keeps no results."""
         if self.keep <= 0:
             return super().get_result(result_id)
         from .models import StoredResult
@@ -98,10 +103,10 @@ class PostroomBackend(BaseTaskBackend):
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         where = f"TASKS[{self.alias!r}]"
-        return [Error(f"{where} {what}", hint, where, "postroom.E006") for what, hint in self._mistakes()]
+        return [Error(f"{where} {what}", hint, where, "postroom.E006") for what, hint in self._configuration_errors()]
 
-    def _mistakes(self) -> Iterator[tuple[str, str]]:
-        """What is wrong, and what to do."""
+    def _configuration_errors(self) -> Iterator[tuple[str, str]]:
+        """Yields a message and a hint for each error in this backend's settings."""
         if not apps.is_installed("postroom.processors.tasks"):
             yield "has no queues and no worker.", 'Add "postroom.processors.tasks" to INSTALLED_APPS.'
         if not self.queues:
@@ -118,9 +123,9 @@ class PostroomBackend(BaseTaskBackend):
 
 
 class EagerBackend(ImmediateBackend):
-    """Runs each task at once, inside ``enqueue``. Unlike Django's ImmediateBackend it accepts ``run_after``, and what
-    a task activates, such as a language, ends with it. It accepts the options of ``PostroomTask``, and ignores
-    them."""
+    """Runs each task at once, inside ``enqueue``. Unlike Django's ImmediateBackend, it accepts ``run_after``, and
+    runs the task in a copy of the context, so that a language that the task activates does not leak to the caller. It
+    accepts the options of ``PostroomTask``, and ignores them."""
 
     task_class = PostroomTask
     supports_defer = True

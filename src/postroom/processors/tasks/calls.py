@@ -7,7 +7,7 @@ from typing import Any
 
 @dataclass
 class TaskCall:
-    """``task``: the function's module and name."""
+    """A call of a task. ``task`` is the dotted path of its function."""
 
     task: str
     args: list[Any] = field(default_factory=list)
@@ -17,6 +17,7 @@ class TaskCall:
 
 
 def queue_for(backend: str, name: str, priority: int) -> str:
-    """Tasks with a priority above or below 0 have queues of their own, so they do not wait for one another."""
+    """Returns the name of the Postroom queue for a backend's alias, a Django queue name and a priority. Priorities
+    above and below 0 have their own queues, so that they do not wait for one another."""
     level = ".high" if priority > 0 else ".low" if priority < 0 else ""
     return f"tasks.{'' if backend == 'default' else f'{backend}.'}{name}{level}"

@@ -1,4 +1,4 @@
-"""Erasing the results of tasks."""
+"""Erases stored task results."""
 
 from postroom.base.text.matching import Value
 from postroom.processors.rows import erase_rows
@@ -7,5 +7,6 @@ from .models import StoredResult
 
 
 def erase(value: Value, delete: bool) -> int:
-    """Counts or deletes the results that have the value in their arguments, their return value or their errors."""
+    """Returns the number of results whose arguments, return value or errors contain the value, and deletes them if
+    ``delete`` is true."""
     return erase_rows(StoredResult, "data", value, delete)

@@ -2,12 +2,12 @@ from django.db import models
 
 
 class StoredResult(models.Model):
-    """A task that was enqueued, and what became of it."""
+    """The status and the result of an enqueued task."""
 
-    id = models.CharField(max_length=128, primary_key=True)  # that of its event
+    id = models.CharField(max_length=128, primary_key=True)  # the id of the task's event
     backend = models.CharField(max_length=100)
     queue_name = models.CharField(max_length=100)
-    task = models.TextField()  # the function's module and name
+    task = models.TextField()  # the dotted path of the function
     priority = models.SmallIntegerField()
     run_after = models.DateTimeField(null=True)
     status = models.CharField(max_length=16)
@@ -15,7 +15,8 @@ class StoredResult(models.Model):
     started_at = models.DateTimeField(null=True)
     last_attempted_at = models.DateTimeField(null=True)
     finished_at = models.DateTimeField(null=True)
-    # The rest as JSON. Not a JSONField, because PostgreSQL refuses some texts there that a traceback can contain.
+    # The arguments, errors, worker ids and return value, as JSON. Not a JSONField, because PostgreSQL's jsonb rejects
+    # some characters that a traceback can contain.
     data = models.TextField()
     expires_at = models.DateTimeField(db_index=True)
 

@@ -10,7 +10,7 @@ from postroom.errors import did_you_mean
 
 from .api import InvalidTask, Task
 
-OF_QUEUES: Final = (
+QUEUE_OPTIONS: Final = (
     "backoff",
     "keep_details",
     "limit",
@@ -20,17 +20,17 @@ OF_QUEUES: Final = (
     "rate",
     "search_by",
 )
-OF_WORKERS: Final = ("concurrency", "dedicated", "processes", "recycle_events", "recycle_memory", "timeout")
-OPTIONS: Final = ("keep_results", "retry_rules", *OF_QUEUES, *OF_WORKERS)
+WORKER_OPTIONS: Final = ("concurrency", "dedicated", "processes", "recycle_events", "recycle_memory", "timeout")
+OPTIONS: Final = ("keep_results", "retry_rules", *QUEUE_OPTIONS, *WORKER_OPTIONS)
 """The options of a backend, which apply to all of its queues."""
-OF_TASKS: Final = ("backoff", "max_attempts", "retry_rules", "timeout")
+TASK_OPTIONS: Final = ("backoff", "max_attempts", "retry_rules", "timeout")
 
 Rules = Mapping[type[Exception], RetryRule]
 
 
 @dataclass(frozen=True, kw_only=True)
 class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic only in its stubs
-    """A task with options that replace those of its backend. Raises InvalidTask for wrong options."""
+    """A task with options that override those of its backend. Raises InvalidTask for invalid options."""
 
     max_attempts: int | None = None
     backoff: float | None = None
@@ -39,7 +39,7 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
 
     def __new__(cls, **given: Any) -> Self:
         for name in given.keys() - {each.name for each in fields(cls)}:
-            hint = did_you_mean(name, OF_TASKS)
+            hint = did_you_mean(name, TASK_OPTIONS)
             if name in OPTIONS:
                 hint = ": it applies to whole queues, so give it in the backend's OPTIONS in the setting TASKS"
             raise InvalidTask(f"@task has no option {name!r}{hint}")
@@ -64,6 +64,7 @@ class PostroomTask(Task):  # type: ignore[type-arg]  # Django's class is generic
 
 
 def _is_rule(item: tuple[object, object]) -> bool:
+    """Returns whether an item of ``retry_rules`` pairs an exception class with a RetryRule."""
     kind, rule = item
     return isinstance(kind, type) and issubclass(kind, Exception) and isinstance(rule, RetryRule)
 
@@ -72,11 +73,12 @@ running_task: Final[ContextVar[object]] = ContextVar("postroom_task", default=No
 """The task of the current event. Each event has a context of its own."""
 
 
-class RulesOfRunningTask(Mapping[Any, RetryRule]):
-    """The ``retry_rules`` of a queue of tasks: those of its backend, with the options of the running task."""
+class TaskRetryRules(Mapping[Any, RetryRule]):
+    """The ``retry_rules`` of a task queue: the backend's rules, overridden by the options of the task that is running
+    when they are read."""
 
-    def __init__(self, of_backend: Rules) -> None:
-        self._of_backend = of_backend
+    def __init__(self, backend_rules: Rules) -> None:
+        self._backend_rules = backend_rules
 
     def __getitem__(self, kind: Any) -> RetryRule:
         return self._rules()[kind]
@@ -89,11 +91,12 @@ class RulesOfRunningTask(Mapping[Any, RetryRule]):
 
     def _rules(self) -> Mapping[Any, RetryRule]:
         if not isinstance(task := running_task.get(), PostroomTask):
-            return self._of_backend
-        rules: dict[Any, RetryRule] = {BaseException: RetryRule(), **self._of_backend, **task.retry_rules}
+            return self._backend_rules
+        rules: dict[Any, RetryRule] = {BaseException: RetryRule(), **self._backend_rules, **task.retry_rules}
         return {kind: _with_defaults(rule, task) for kind, rule in rules.items()}
 
 
 def _with_defaults(rule: RetryRule, task: PostroomTask) -> RetryRule:
+    """Returns the rule, with the task's ``max_attempts`` and ``backoff`` where it sets none."""
     backoff = task.backoff if rule.backoff is None else rule.backoff
     return RetryRule(rule.max_attempts or task.max_attempts, backoff, rule.drop)

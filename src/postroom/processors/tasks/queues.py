@@ -10,26 +10,28 @@ from postroom.errors import WrongPayload
 from .api import task_backends
 from .backend import PostroomBackend
 from .calls import TaskCall, queue_for
-from .options import OF_QUEUES
-from .results import check_arguments, task_at
+from .options import QUEUE_OPTIONS
+from .results import check_arguments, import_task
 
 
 @dataclass(frozen=True)
 class TaskQueue:
-    """A queue, and how Django calls it: ``name`` of ``backend``."""
+    """A Postroom queue, with the backend that it belongs to and its queue name in Django."""
 
     queue: Queue[TaskCall]
     backend: PostroomBackend
     name: str
 
 
-def _declare() -> dict[str, TaskQueue]:
+def _declare_queues() -> dict[str, TaskQueue]:
+    """Declares three queues (normal, high and low priority) for each queue name of each PostroomBackend, and returns
+    them by name."""
     declared = {}
     for alias in task_backends:
         backend = task_backends[alias]
         if not isinstance(backend, PostroomBackend):
             continue
-        options = {name: value for name, value in backend.options.items() if name in OF_QUEUES}
+        options = {name: value for name, value in backend.options.items() if name in QUEUE_OPTIONS}
         for name in sorted(backend.queues):
             for priority in (0, 1, -1):
                 queue = Queue(queue_for(alias, name, priority), TaskCall, **options)
@@ -38,9 +40,10 @@ def _declare() -> dict[str, TaskQueue]:
 
 
 def check_payload(call: TaskCall) -> None:
-    """For schedules, which people write by hand."""
+    """Raises WrongPayload unless the task exists and accepts the arguments. Schedules need this check, because their
+    payloads are written by hand."""
     try:
-        task = task_at(call.task)
+        task = import_task(call.task)
     except (ImportError, SuspiciousOperation) as error:
         raise WrongPayload(f"there is no task {call.task!r}: {error}") from error
     try:
@@ -49,5 +52,5 @@ def check_payload(call: TaskCall) -> None:
         raise WrongPayload(f"the task {call.task!r} does not take these arguments: {error}") from error
 
 
-task_queues = _declare()
-"""By the name of the queue."""
+task_queues = _declare_queues()
+"""All task queues, keyed by the name of the Postroom queue."""

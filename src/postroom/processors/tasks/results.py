@@ -1,4 +1,4 @@
-"""Between Django's ``TaskResult`` and its row."""
+"""Creates Django's ``TaskResult`` objects, saves them as ``StoredResult`` rows, and loads them."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -17,26 +17,27 @@ from postroom.base.system.annotations import signature
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult
 
-MOST_TRACEBACK = 16_384
+MAX_TRACEBACK_LENGTH = 16_384
 
-_SAME = ("id", "backend", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
-"""What a result and its row call the same."""
+_SHARED_FIELDS = ("id", "backend", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
+"""The fields that have the same name in ``TaskResult`` and in ``StoredResult``."""
 
-# These run for every task. The ORM would take longer to build them than the database takes to run them.
-_CHANGING = ("status", "data", "started_at", "last_attempted_at", "finished_at", "expires_at")
-_UPDATE = f"UPDATE postroom_task_result SET {', '.join(f'{name} = %s' for name in _CHANGING)} WHERE id = %s"  # noqa: S608
-_NO_WAIT = "set_config('synchronous_commit', 'off', true)"  # this statement's commit does not wait for the disk
-_FIRST_START = (
-    f"{_UPDATE} AND backend = %s AND queue_name = %s AND task = %s AND priority = %s AND data = %s"
-    f" AND status = 'READY' AND started_at IS NULL RETURNING enqueued_at, {_NO_WAIT}"
+# These statements run for every task. The ORM would take longer to build them than the database takes to run them.
+_MUTABLE_COLUMNS = ("status", "data", "started_at", "last_attempted_at", "finished_at", "expires_at")
+_ASSIGNMENTS = ", ".join(f"{name} = %s" for name in _MUTABLE_COLUMNS)
+_UPDATE_SQL = f"UPDATE postroom_task_result SET {_ASSIGNMENTS} WHERE id = %s"  # noqa: S608
+_ASYNC_COMMIT = "set_config('synchronous_commit', 'off', true)"  # the commit does not wait for the disk
+_FIRST_START_SQL = (
+    f"{_UPDATE_SQL} AND backend = %s AND queue_name = %s AND task = %s AND priority = %s AND data = %s"
+    f" AND status = 'READY' AND started_at IS NULL RETURNING enqueued_at, {_ASYNC_COMMIT}"
 )
 
 _signature = lru_cache(1024)(signature)
 
 
-def task_at(path: str) -> Any:
-    """The task of this name. Raises ImportError, and SuspiciousOperation for anything that is no task, so that nobody
-    can run other functions by an event."""
+def import_task(path: str) -> Any:
+    """Imports the task with this dotted path. Raises ImportError, or SuspiciousOperation if the object is not a task,
+    so that an event cannot run arbitrary functions."""
     task = import_string(path)
     if not isinstance(task, Task):
         raise SuspiciousOperation(f"{path} is no task: decorate it with @task")
@@ -44,20 +45,21 @@ def task_at(path: str) -> Any:
 
 
 def check_arguments(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Raises TypeError if the task does not take them."""
+    """Raises TypeError if the arguments do not match the signature of the task's function."""
     context = [None] if task.takes_context else []
     _signature(task.func).bind(*context, *args, **kwargs)
 
 
 def with_options(task: Any, **options: Any) -> Any:
-    """Returns ``task.using(**options)``. That validates the task again, so it is left out if nothing would change."""
+    """Returns ``task.using(**options)``, or the task itself if no option differs, which avoids validating it
+    again."""
     return task if all(getattr(task, name) == value for name, value in options.items()) else task.using(**options)
 
 
 def new_result(
     task: "Task[Any, Any]", backend: str, args: Sequence[Any], kwargs: Mapping[str, Any], enqueued_at: datetime
 ) -> "TaskResult[Any, Any]":
-    """The result of a task that has not run yet. Its id is that of its event, which may not exist yet."""
+    """Returns a READY result for the task. Its id is empty until the caller sets it to the id of the event."""
     return TaskResult(
         task=task,
         id="",
@@ -74,8 +76,8 @@ def new_result(
     )
 
 
-def change(result: "TaskResult[Any, Any]", **fields: Any) -> None:
-    """Django's results are frozen for applications. Backends change them."""
+def set_fields(result: "TaskResult[Any, Any]", **fields: Any) -> None:
+    """Sets fields of a result, bypassing the frozen dataclass as Django's own backends do."""
     for name, value in fields.items():
         object.__setattr__(result, name, value)
 
@@ -85,11 +87,11 @@ def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None
     latest change."""
     if keep <= 0:
         return
-    changing = _changing(result, keep)
+    values_to_save = _mutable_values(result, keep)
     if not new:
         database = connections[router.db_for_write(StoredResult)]
         with database.cursor() as cursor:
-            cursor.execute(_UPDATE, [*_for_database(database, changing), result.id])
+            cursor.execute(_UPDATE_SQL, [*_adapt_datetimes(database, values_to_save), result.id])
             if cursor.rowcount:
                 return
     task = result.task
@@ -101,7 +103,7 @@ def save(result: "TaskResult[Any, Any]", keep: float, new: bool = False) -> None
         task=task.module_path,
         priority=task.priority,
         run_after=task.run_after,
-        **dict(zip(_CHANGING, changing, strict=True)),
+        **dict(zip(_MUTABLE_COLUMNS, values_to_save, strict=True)),
     ).save(force_insert=new)
 
 
@@ -118,22 +120,23 @@ def save_first_start(result: "TaskResult[Any, Any]", keep: float) -> bool:
     task = result.task
     enqueued: list[Any] = [result.id, result.backend, task.queue_name, task.module_path, task.priority]
     with database.cursor() as cursor:
-        cursor.execute(_FIRST_START, [*_changing(result, keep), *enqueued, _data(result, [])])
+        cursor.execute(_FIRST_START_SQL, [*_mutable_values(result, keep), *enqueued, _encode_data(result, [])])
         row = cursor.fetchone()
     if row is not None:
-        change(result, enqueued_at=row[0])
+        set_fields(result, enqueued_at=row[0])
     return row is not None
 
 
-def _changing(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:
-    """Returns the values of the columns in ``_CHANGING``."""
+def _mutable_values(result: "TaskResult[Any, Any]", keep: float) -> list[Any]:
+    """Returns the values of the columns in ``_MUTABLE_COLUMNS``."""
     now = timezone.now()
     expires_at = max(now, result.task.run_after or now) + timedelta(seconds=keep)
     times = (result.started_at, result.last_attempted_at, result.finished_at, expires_at)
-    return [str(result.status), _data(result, result.worker_ids), *times]
+    return [str(result.status), _encode_data(result, result.worker_ids), *times]
 
 
-def _data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
+def _encode_data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
+    """Returns the JSON for the column ``data``, with the given worker ids."""
     data = {
         "args": result.args,
         "kwargs": result.kwargs,
@@ -144,25 +147,26 @@ def _data(result: "TaskResult[Any, Any]", worker_ids: list[str]) -> str:
     return json.dumps(data)
 
 
-def _for_database(database: Any, values: list[Any]) -> list[Any]:
+def _adapt_datetimes(database: Any, values: list[Any]) -> list[Any]:
+    """Returns the values, with each datetime converted for the database's driver."""
     adapt = database.ops.adapt_datetimefield_value
     return [adapt(value) if isinstance(value, datetime) else value for value in values]
 
 
 def load(row: StoredResult) -> "TaskResult[Any, Any]":
-    """The result in this row. Raises as ``task_at``."""
+    """Returns the ``TaskResult`` that a row stores. Raises what ``import_task`` raises."""
     data = json.loads(row.data)
     task = with_options(
-        task_at(row.task),
+        import_task(row.task),
         priority=row.priority,
         queue_name=row.queue_name,
         run_after=row.run_after,
         backend=row.backend,
     )
     result = new_result(task, row.backend, data["args"], data["kwargs"], row.enqueued_at)
-    change(
+    set_fields(
         result,
-        **{name: getattr(row, name) for name in _SAME},
+        **{name: getattr(row, name) for name in _SHARED_FIELDS},
         status=TaskResultStatus(row.status),
         errors=[TaskError(exception_class_path=path, traceback=text) for path, text in data["errors"]],
         worker_ids=data["worker_ids"],
@@ -171,12 +175,13 @@ def load(row: StoredResult) -> "TaskResult[Any, Any]":
     return result
 
 
-def error_of(error: BaseException) -> TaskError:
-    """The exception as results have it. A long traceback loses its beginning."""
+def to_task_error(error: BaseException) -> TaskError:
+    """Converts an exception to a ``TaskError``. Only the end of a long traceback is kept."""
     kind = type(error)
-    text = "".join(format_exception(error))[-MOST_TRACEBACK:]
+    text = "".join(format_exception(error))[-MAX_TRACEBACK_LENGTH:]
     return TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text)
 
 
 def delete_old() -> None:
+    """Deletes the results that have expired."""
     StoredResult._default_manager.filter(expires_at__lt=timezone.now()).delete()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from postroom.processors.inbound_mail.bounces import bounces, note_bounce
+from postroom.processors.inbound_mail.bounces import bounces, record_bounce
 from postroom.processors.inbound_mail.mime import parse
 
 pytestmark = pytest.mark.django_db
@@ -52,7 +52,7 @@ NOT_GONE = [
 
 
 def blocks(report: str) -> bool:
-    note_bounce(parse(report.encode()), ADA)
+    record_bounce(parse(report.encode()), ADA)
     return bounces(ADA)
 
 
@@ -62,7 +62,7 @@ def test_only_a_missing_mailbox_blocks_an_address(form: str) -> None:
         assert not blocks(SERVER + FORMATS[form].format(to=ADA, status=said.split()[1], said=said)), said
     for number, said in enumerate(GONE):
         to = f"spam{number}@b.example"
-        note_bounce(parse((SERVER + FORMATS[form].format(to=to, status=said.split()[1], said=said)).encode()), to)
+        record_bounce(parse((SERVER + FORMATS[form].format(to=to, status=said.split()[1], said=said)).encode()), to)
         assert bounces(to), said
 
 

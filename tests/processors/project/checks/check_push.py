@@ -110,8 +110,8 @@ def test_a_failing_device_does_not_concern_the_others(
     ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first answers are errors of all kinds. Everybody gets it in the end, and only once."""
-    monkeypatch.setattr(client, "BROKEN", 0.0)  # retries come at once here
-    monkeypatch.setattr(client, "APPLE_BROKEN", 0.0)
+    monkeypatch.setattr(client, "SERVER_ERROR_PAUSE", 0.0)  # retries come at once here
+    monkeypatch.setattr(client, "APPLE_SERVER_ERROR_PAUSE", 0.0)
     wrong = {
         IPHONE: [Reply(429, {"reason": "TooManyRequests"}, {"retry-after": "120"}), Reply(503)],
         ANDROID: [Reply(500, {"error": {"status": "INTERNAL"}})],
@@ -271,7 +271,7 @@ def test_a_silent_service_does_not_stop_the_others(
     ada: str, services: PushServices, postroom: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(client.TIMEOUTS, "read", 0.5)
-    monkeypatch.setattr(client, "AWAY", 0.0)  # retries come at once here
+    monkeypatch.setattr(client, "UNREACHABLE_PAUSE", 0.0)  # retries come at once here
     silent = [Reply(silent=True)] * 3
     services.fault = lambda request: silent.pop() if request.host == MOZILLA and silent else None
     push(ada, Notification("Hello"))

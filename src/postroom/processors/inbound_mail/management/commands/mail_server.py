@@ -6,11 +6,11 @@ from aiosmtpd.lmtp import LMTP
 from aiosmtpd.smtp import Envelope, Session
 from django.core.management.base import BaseCommand, CommandParser
 
-from postroom.processors.inbound_mail.accept import LARGEST, accept, refused
+from postroom.processors.inbound_mail.accept import LARGEST, accept, recipient_rejection
 
 
 class Command(BaseCommand):
-    """Runs until it gets SIGTERM or SIGINT."""
+    """Runs an LMTP server until it gets SIGTERM or SIGINT."""
 
     help = "Receives mails from your mail server, over LMTP."
     requires_system_checks = ()
@@ -24,7 +24,7 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Prints its address when it is ready."""
+        """Starts the server, and prints its address once it is listening."""
         host, _, port = options["address"].rpartition(":")
         asyncio.run(self._serve(host.strip("[]"), int(port)))
 
@@ -42,26 +42,27 @@ class Command(BaseCommand):
 
 
 class Handler:
-    """aiosmtpd calls these methods."""
+    """The aiosmtpd handler that validates recipients and accepts mails."""
 
     async def handle_RCPT(  # noqa: N802
         self, server: "Server", session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         """Refuses unknown addresses before the mail is sent."""
-        reply = refused(address)
+        reply = recipient_rejection(address)
         if not reply:
             envelope.rcpt_tos.append(address)
         return reply or "250 2.1.5 OK"
 
     async def handle_DATA(self, server: "Server", session: Session, envelope: Envelope) -> str:  # noqa: N802
-        """Returns a reply for each recipient, one a line."""
+        """Publishes the mail, and returns one reply line for each recipient."""
         sender = (envelope.mail_from or "").strip("<>")
         content = envelope.original_content or b""
         return "\r\n".join(await asyncio.to_thread(accept, sender, envelope.rcpt_tos, content))
 
 
 class Server(LMTP):
-    """After the mail, LMTP wants a reply for each recipient. aiosmtpd sends one if it refuses the mail itself."""
+    """An LMTP server that always replies to a mail once for each recipient, as the protocol requires. aiosmtpd alone
+    sends a single reply if it refuses the mail itself."""
 
     line_length_limit = LARGEST  # not all mail servers wrap long lines
 
@@ -74,14 +75,14 @@ class Server(LMTP):
             ident="Postroom",
             loop=loop,
         )
-        self._due = 0
+        self._replies_due = 0
 
     async def push(self, status: Any) -> None:
-        """Sends a reply, for each recipient if it is one to the mail."""
-        due, self._due = self._due, 0
+        """Sends a reply. A single reply to the mail's data is repeated for each recipient."""
+        due, self._replies_due = self._replies_due, 0
         if due and "\r\n" not in status:
             status = "\r\n".join([status] * due)
         await super().push(status)
-        if status.startswith("354"):  # the mail comes now
+        if status.startswith("354"):  # the mail's data follows
             assert self.envelope is not None
-            self._due = len(self.envelope.rcpt_tos)
+            self._replies_due = len(self.envelope.rcpt_tos)

@@ -5,12 +5,13 @@ from django.core.management.base import BaseCommand, CommandParser
 
 from postroom.processors.inbound_mail.accept import LARGEST, accept
 
-TRY_AGAIN = 75  # EX_TEMPFAIL and EX_UNAVAILABLE of sysexits.h, which mail servers know
-REFUSED = 69
+# The exit statuses of sysexits.h, which mail servers understand.
+EX_TEMPFAIL = 75
+EX_UNAVAILABLE = 69
 
 
 class Command(BaseCommand):
-    """For mail servers that give a mail to a program."""
+    """Accepts one mail on standard input, for mail servers that pipe each mail to a program."""
 
     help = "Receives the mail on its standard input. Status 75 asks the mail server to try again later."
     requires_system_checks = ()
@@ -22,9 +23,10 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Ends with status 0 when the mail is safe."""
+        """Publishes the mail. Exits with status 0 once it is durably stored, 75 after a temporary failure, and 69 if
+        it is refused."""
         content = sys.stdin.buffer.read(LARGEST + 1)
         (reply,) = accept(options["sender"].strip("<>"), [options["recipient"]], content)
         if not reply.startswith("2"):
-            self.stdout.write(reply[4:])  # Postfix puts it into its answer
-            sys.exit(TRY_AGAIN if reply.startswith("4") else REFUSED)
+            self.stdout.write(reply[4:])  # Postfix includes this text in its bounce
+            sys.exit(EX_TEMPFAIL if reply.startswith("4") else EX_UNAVAILABLE)
