@@ -6,8 +6,8 @@ stays."""
 import re
 from itertools import groupby
 
+from .attributions import find_attribution, is_header_block, is_notes_header, names_other_subject, normalize_line
 from .html import Line, Mark
-from .introductions import find_attribution, is_header_block, is_notes_header, names_other_subject, normalize_line
 from .phrases import ANSWERS_BELOW, GREETING, LABEL, WROTE, is_forwarded_message, is_original_message, topic
 from .signatures import HORIZONTAL_RULE, is_announced, is_name_of, strip_boilerplate, strip_signature
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from itertools import pairwise, takewhile
 
-from .additions import LINK, is_client_signature, is_disclaimer, is_external_sender_warning
+from .boilerplate import LINK, is_client_signature, is_disclaimer, is_external_sender_warning
 from .html import Line, Mark
 from .phrases import GREETING
 
