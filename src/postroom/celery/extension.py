@@ -11,7 +11,7 @@ from celery.utils.time import rate
 from postroom.base.settings import CELERY_PREFIX
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.core.queues.assign import AssignQueue
-from postroom.core.runtime.extension import ConsumerMoment, Extension, Prefork
+from postroom.core.runtime.extension import ConsumerMoment, Extension, QueuePolicy
 from postroom.core.runtime.runtime import current
 
 from . import beat
@@ -47,8 +47,8 @@ class CeleryExtension(Extension):
             recycle_memory=int(kibibytes * 1024) if kibibytes else None,
         )._register(run_task, companions=beat.queues())
 
-    def prefork(self, queue: str) -> Prefork | None:
-        return self._prefork if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None
+    def policy(self, queue: str) -> QueuePolicy | None:
+        return self._policy if queue.startswith(CELERY_PREFIX) or queue in beat.queues() else None
 
     def before_serving(self, queues: Sequence[str]) -> bool:
         if not (ours := [queue for queue in queues if queue.startswith(CELERY_PREFIX)]):
@@ -75,9 +75,17 @@ class CeleryExtension(Extension):
         return TaskRunner(self.app)
 
     @cached_property
-    def _prefork(self) -> Prefork:
+    def _policy(self) -> QueuePolicy:
         conf = self.app.conf
         tasks = {} if conf.worker_disable_rate_limits else self.app.tasks
         rates = {name[:MAX_NAME_LENGTH]: rate(task.rate_limit) for name, task in tasks.items()}
-        processes = int(conf.worker_concurrency or 0) or None
-        return Prefork(processes, {name: 1 / each for name, each in rates.items() if each})
+        return QueuePolicy(
+            process_pool=True,
+            pool_size=int(conf.worker_concurrency or 0) or None,
+            recycle_counts_all=True,
+            delays_shutdown=True,
+            records_starts=True,
+            start_intervals={name: 1 / each for name, each in rates.items() if each},
+            sets_time_limits=True,
+            sibling_prefix=CELERY_PREFIX,
+        )

@@ -8,7 +8,7 @@ from msgspec import Struct
 HELD_SECONDS = 1.0
 AHEAD_SECONDS = 0.05
 MAX_MEAN_AHEAD = 0.2  # seconds; beside longer events, the wait for the consumer does not matter
-PREFORK_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
+RECORDED_SHARE = 0.2  # of AHEAD_SECONDS, for events that count as started as soon as they are sent ahead
 MAX_HELD = 500
 MAX_AHEAD = 500
 HALF_LIFE = 15.0
@@ -34,10 +34,11 @@ def ahead(mean: float | None, slots: int = 1) -> int:
     return min(MAX_AHEAD, int(AHEAD_SECONDS * slots / max(mean, 1e-6)))
 
 
-def prefork_ahead(mean: float | None, slots: int, note_seconds: float) -> int:
-    """Returns fewer events than ``ahead``, because a killed consumer would leave them in doubt: about 10 ms of work,
-    or more if the executor would otherwise wait for the ``note_seconds`` in which the broker records a start."""
-    share = min(1.0, max(PREFORK_SHARE, 5 * note_seconds / AHEAD_SECONDS))
+def recorded_ahead(mean: float | None, slots: int, note_seconds: float) -> int:
+    """Returns ``ahead`` for a queue whose starts are recorded. These are fewer events, because a killed consumer
+    would leave them in doubt: about 10 ms of work, or more if the executor would otherwise wait for the
+    ``note_seconds`` in which the broker records a start."""
+    share = min(1.0, max(RECORDED_SHARE, 5 * note_seconds / AHEAD_SECONDS))
     return math.ceil(ahead(mean, slots) * share)
 
 

@@ -59,8 +59,8 @@ UPDATED: Final = (
 
 class Options(Struct, frozen=True):
     """The options of ``process_queue``. ``grace`` is the seconds that running events get at shutdown; with
-    None they get the default, and those of prefork queues any time. ``kill_after`` is the seconds between the soft
-    and the hard time limit. ``each`` prints a line for every event.
+    None they get the default, or any time if their queue ``delays_shutdown``. ``kill_after`` is the seconds between
+    the soft and the hard time limit. ``each`` prints a line for every event.
     ``health`` is the address of the health endpoint. ``pool`` is the size of the pool that all queues share, if there
     is one. ``forks`` allows executors to be forked from a template. With ``until_empty``, the consumer stops when
     nothing is ready or running."""
@@ -220,8 +220,8 @@ class Consumer:
         for each in (self._watchdog, self._status, self._metrics):
             background.start(each.run())
         background.start(look_for_other_projects(self._broker, list(self._deliveries.queues), self._declared.project))
-        if any(queue.prefork is not None for queue in self._served):
-            background.start(look_for_unserved(self._broker, self._deliveries.queues))
+        if prefixes := tuple({queue.policy.sibling_prefix for queue in self._served} - {""}):
+            background.start(look_for_unserved(self._broker, prefixes, self._deliveries.queues))
         self._watchdog.begin()
         health.check = self._status.healthy
         systemd.notify("READY=1")
@@ -327,9 +327,9 @@ class Consumer:
             log.info("stopped")
 
     def _is_awaited(self, executor: ExecutorProcess) -> bool:
-        """Returns whether the grace period has not begun, because the executor runs an event of a prefork queue."""
+        """Returns whether the grace period has not begun, because the executor runs an event that delays it."""
         queues = (executor.queues[slot[0].delivery.queue] for slot in executor.running())
-        return self._options.grace is None and any(queue.prefork is not None for queue in queues)
+        return self._options.grace is None and any(queue.policy.delays_shutdown for queue in queues)
 
     def _running(self) -> list[str]:
         """Returns the queue and id of each running event, for the log."""

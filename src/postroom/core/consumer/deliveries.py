@@ -142,7 +142,7 @@ class Deliveries:
                 queue.arrived, queue.paused = True, False
             event = self.in_flight.arrived(delivery)
             if (
-                queue.declaration.prefork is not None
+                queue.declaration.policy.records_starts
                 and event.state is InFlightState.WAITING
                 and (delivery.returns or h.STARTED in delivery.message.headers)
             ):
@@ -164,7 +164,7 @@ class Deliveries:
             self.settlement.tasks.start(self._sort_returned(events, self.queues[name]))
 
     async def _sort_returned(self, events: list[InFlightEvent], queue: QueueState) -> None:
-        """Counts a crash for the returned events of a prefork queue that may have started. The others run."""
+        """Counts a crash for the returned events whose start the broker has recorded. The others run."""
         started = set(await self.session.started([event.delivery for event in events]))
         for event in events:
             if not event.held or event.state is not InFlightState.WAITING:  # lost or cancelled meanwhile
@@ -186,7 +186,7 @@ class Deliveries:
         elif event.state is InFlightState.WAITING and h.BURYING in delivery.message.headers:
             self.settlement.resume_burial(event)
         elif event.state is InFlightState.WAITING:
-            returned = (delivery.returns or delivery.message.headers) and queue.declaration.prefork is None
+            returned = (delivery.returns or delivery.message.headers) and not queue.declaration.policy.records_starts
             if not (returned and self._divert_suspect(event, queue)):
                 self._new(event, queue)
 
@@ -223,8 +223,8 @@ class Deliveries:
         if jobs and throttle and throttle.interval and (why := _why_newer(event, jobs)):
             self.settlement.needs_newer_code(event, why)
             return
-        prefork = queue.declaration.prefork
-        if prefork is not None and prefork.intervals and (delay := self._too_early(event, prefork.intervals)):
+        intervals = queue.declaration.policy.start_intervals
+        if intervals and (delay := self._too_early(event, intervals)):
             self.settlement.postpone(event, delay)
             return
         if queue.throttling is None or not queue.throttling.throttle.unique:

@@ -365,7 +365,7 @@ class ExecutorPool:
     def run(self, executor: ExecutorProcess, queue: QueueState, events: list[InFlightEvent], slots: int = 1) -> None:
         """Sends events to the executor, and checks time limits until no executor of the pool has events."""
         work = executor.assign(queue.name, events, slots)
-        if queue.declaration.prefork is None:
+        if not queue.declaration.policy.records_starts:
             executor.send(work)
         else:
             for event in events:

@@ -180,9 +180,9 @@ class ExecutorProcess:
         return bool(self._recycling) and any(self._left(queue) <= 0 for queue in self._recycling)
 
     def _left(self, queue: QueueDeclaration) -> int:
-        """Returns what is left of the queue's ``recycle_events``. A prefork queue counts the events of all queues."""
+        """Returns what is left of the queue's ``recycle_events``."""
         assert queue.recycle_events is not None
-        if queue.prefork is not None:
+        if queue.policy.recycle_counts_all:
             return queue.recycle_events - self.done.total() - len(self.events)
         return queue.recycle_events - self.done[queue.name] - self.load[queue.name]
 

@@ -125,7 +125,7 @@ class InlineConsumer:
                     if events := self.take(queue):
                         for event in events:
                             event.state = InFlightState.RUNNING
-                        if queue.declaration.prefork is not None and not await self.settlement.note_starts(events):
+                        if queue.declaration.policy.records_starts and not await self.settlement.note_starts(events):
                             self.settlement.wait_again(events)
                             self._loop.call_soon(self._changed.set)
                             continue

@@ -22,8 +22,8 @@ log = logging.getLogger("postroom")
 
 class Placement:
     """Puts all queues into one pool of ``size``, except dedicated ones. Without a size, the small plain queues
-    share one pool, the small async ones another, and prefork queues a third. Each other queue gets its own, as does
-    one whose worker needs the main thread or may have blocked a shared event loop.
+    share one pool, the small async ones another, and those with ``process_pool`` a third. Each other queue gets its
+    own, as does one whose worker needs the main thread or may have blocked a shared event loop.
 
     ``choose`` returns the queues to serve after a reload, or raises PostroomError. ``served`` is called with
     the queues whenever new pools take over."""
@@ -102,10 +102,9 @@ class Placement:
     def _groups(self, queues: list[QueueDeclaration]) -> list[tuple[list[QueueDeclaration], PoolSize]]:
         """Returns the queues and the size of each pool."""
         size, shared, groups = self._size, [], []
-        if size is None and (prefork := [queue for queue in queues if queue.prefork is not None]):
-            processes = max(queue.prefork.processes or cores() for queue in queues if queue.prefork is not None)
-            groups.append((prefork, PoolSize(processes, 1)))
-            queues = [queue for queue in queues if queue.prefork is None]
+        if size is None and (pooled := [queue for queue in queues if queue.policy.process_pool]):
+            groups.append((pooled, PoolSize(max(queue.policy.pool_size or cores() for queue in pooled), 1)))
+            queues = [queue for queue in queues if not queue.policy.process_pool]
         for queue in queues:
             fits = _is_small(queue) if size is None else not queue.dedicated or len(queues) == 1
             if fits and queue.name not in self._need_main_thread:

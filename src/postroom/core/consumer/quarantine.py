@@ -69,8 +69,8 @@ class Quarantine:
         running = executor.running()
         seconds = {busy.event: busy.seconds for busy in executor.busy()}
         is_cut_off = executor.was_cut_off
-        # The worker of a prefork queue decides itself whether an event that has started runs again.
-        lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].prefork is not None]
+        # Where starts are recorded, the worker decides itself whether an event that has started runs again.
+        lost = [slot[0] for slot in running if executor.queues[slot[0].delivery.queue].policy.records_starts]
         for event in lost:
             innocent = event not in executor.overdue and (executor.killed or executor.overdue)
             self._settlement.interrupted(
@@ -80,7 +80,7 @@ class Quarantine:
         if started:
             self.open()  # the events that were running will run again, alone
         on_loop = {event: event.delivery.queue for slot in running for event in slot if executor.is_async(event)}
-        # The events of prefork queues count as running, because any of them may be the culprit.
+        # The events in ``lost`` count as running, because any of them may be the culprit.
         guilty, groups = blame([] if is_cut_off else running, list(executor.overdue), on_loop)
         guilty = [event for event in guilty if event not in lost]
         groups = [group for group in groups if group[0] not in lost]

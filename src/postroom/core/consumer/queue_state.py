@@ -92,7 +92,7 @@ class QueueState:
     @property
     def has_long_events(self) -> bool:
         """Whether the queue's events take long, or have a time limit above the default."""
-        if self.declaration.prefork is not None:  # it may use the whole pool, as it would in a prefork server
+        if self.declaration.policy.process_pool:  # it may use the whole pool
             return False
         timeout = self.declaration.timeout
         long_limit = self._had_long_limit or timeout is None or timeout > DEFAULT_TIMEOUT
@@ -268,10 +268,10 @@ class QueueState:
         # What is sent ahead would count as running for the limits, and a later tick could not replace it.
         if self.throttling is not None or self.skips_ticks:
             return slots - load
-        if self.declaration.prefork is None:
-            most = slots + prefetch.ahead(self.mean, slots)
+        if self.declaration.policy.records_starts:
+            most = slots + prefetch.recorded_ahead(self.mean, slots, self.note_seconds)
         else:
-            most = slots + prefetch.prefork_ahead(self.mean, slots, self.note_seconds)
+            most = slots + prefetch.ahead(self.mean, slots)
         # Refill when half is gone, so that events travel together.
         return most - load if load <= most - (most - slots) // 2 - 1 else 0
 

@@ -223,9 +223,9 @@ class Settlement:
             self._log.interrupted(uncancelled, why, seconds)
 
     def interrupted(self, event: InFlightEvent, how: str, seconds: float | None = None, why: str = "") -> None:
-        """Counts a crash for an event of a prefork queue. Unless that settles the event, pass it to ``wait_again``:
-        its worker then learns of the crash at once, and not after all the events that wait in the broker.
-        ``why`` replaces ``how`` in the history."""
+        """Counts a crash for an event whose queue ``records_starts``. Unless that settles the event, pass it to
+        ``wait_again``: its worker then learns of the crash at once, and not after all the events that wait in the
+        broker. ``why`` replaces ``how`` in the history."""
         message = event.delivery.message
         crashes = h.number(message.headers, h.CRASHES) + 1
         if event.cancelled is not None or crashes >= self.limits(event).max_crashes:

@@ -26,10 +26,10 @@ def compare_with_broker(queues: Sequence[QueueDeclaration], kill_after: float, l
     """Warns about queues whose events may run for longer than the broker allows."""
     if limit is None:
         return
-    if prefork := [queue.name for queue in queues if queue.prefork is not None and queue.timeout is None]:
-        _log.warning("a task of %s may have no time limit, but %s", in_short(prefork), limit.advice)
+    if per_event := [queue.name for queue in queues if queue.policy.sets_time_limits and queue.timeout is None]:
+        _log.warning("a task of %s may have no time limit, but %s", in_short(per_event), limit.advice)
     for queue in queues:
-        if queue.name in prefork:
+        if queue.name in per_event:
             continue
         if queue.timeout is None:
             _log.warning("%s has no time limit, but %s", queue.name, limit.advice)

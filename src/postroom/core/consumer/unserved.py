@@ -1,4 +1,4 @@
-"""Warns about Celery's queues in which tasks wait for no consumer. A call of a task may name any queue."""
+"""Warns about queues in which events wait for no consumer, among those that a publisher may create undeclared."""
 
 import asyncio
 import logging
@@ -6,7 +6,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import Broker, Figures
 from postroom.errors import BrokerError
 
@@ -16,20 +15,21 @@ FIRST_LOOK: Final = 3.0  # seconds, in which the consumers that start together c
 INTERVAL: Final = 60.0
 
 
-async def look_for_unserved(broker: Broker, served: Collection[str]) -> None:
-    """Looks once a minute until it is cancelled. RabbitMQ lists its queues only through its management API."""
+async def look_for_unserved(broker: Broker, prefixes: tuple[str, ...], served: Collection[str]) -> None:
+    """Checks the queues whose names have one of these prefixes, once a minute until it is cancelled. RabbitMQ lists
+    its queues only through its management API."""
     warned: set[str] = set()
     await asyncio.sleep(FIRST_LOOK)
     while True:
         with suppress(BrokerError):  # the session logs an outage
-            waiting = await asyncio.to_thread(_unserved, broker, set(served))
+            waiting = await asyncio.to_thread(_unserved, broker, prefixes, set(served))
             for name in sorted(waiting - warned):
                 log.warning("tasks wait in %s, which has no consumer: start process_queue --queue %s", name, name)
             warned = waiting
         await asyncio.sleep(INTERVAL)
 
 
-def _unserved(broker: Broker, served: set[str]) -> set[str]:
-    others = [name for name in broker.queues() if name.startswith(CELERY_PREFIX) and name not in served]
+def _unserved(broker: Broker, prefixes: tuple[str, ...], served: set[str]) -> set[str]:
+    others = [name for name in broker.queues() if name.startswith(prefixes) and name not in served]
     figures = broker.all_figures(others) if others else {}
     return {name for name, its in figures.items() if isinstance(its, Figures) and its.ready and not its.consumers}

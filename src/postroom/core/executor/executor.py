@@ -268,7 +268,6 @@ def refuse_gevent() -> None:
 def declaration_of(assignment: Assignment) -> QueueDeclaration:
     """Returns the options of a queue and its worker, as they are sent to the consumer."""
     queue, options = assignment.queue, assignment.options
-    preforks = (extension.prefork(queue.name) for extension in current().extensions.select(Extension.prefork))
     return QueueDeclaration(
         **structs.asdict(options),
         name=queue.name,
@@ -281,7 +280,7 @@ def declaration_of(assignment: Assignment) -> QueueDeclaration:
         schedule=assignment.schedule,
         throttle=queue.throttle,
         companions=assignment.companions,
-        prefork=next(filter(None, preforks), None),
+        policy=current().extensions.policy(queue.name),
         search_by=queue.search_by,
         keep_details=queue.keep_details,
         jobs={name: job.queue.version for name, job in assignment.jobs.items()},

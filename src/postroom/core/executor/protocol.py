@@ -26,7 +26,7 @@ from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
 from postroom.core.queues.schedule_times import Schedule
 from postroom.core.runtime.database import ConnectionPool
-from postroom.core.runtime.extension import ConsumerMoment, Prefork
+from postroom.core.runtime.extension import ConsumerMoment, QueuePolicy
 
 SOFT_LIMIT = signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because
@@ -37,7 +37,7 @@ STACKS = signal.SIGUSR1
 which can crash a process whose threads are running. So the consumer sends it only if ``GetStacks`` gets no answer."""
 
 
-PROTOCOL = 12
+PROTOCOL = 13
 """The protocol's version. Increase it when the messages or the scoreboard change. If Postroom is upgraded while a
 consumer runs, its new executors refuse to start, and the consumer exits. So every version must understand ``Start``
 and ``StartFailed``."""
@@ -75,7 +75,7 @@ class QueueDeclaration(Options, frozen=True, kw_only=True, array_like=True):
     schedule: Schedule | None = None
     throttle: Throttle | None = None
     companions: tuple[str, ...] = ()
-    prefork: Prefork | None = None
+    policy: QueuePolicy = QueuePolicy()
     search_by: tuple[str, ...] = ()
     keep_details: bool = False
     jobs: dict[str, int] | None = None

@@ -54,7 +54,7 @@ class Report:
             kept_log.listen(runner.name, self._keep_line)
             self._send = self._send_after_lines
         # A success that the broker does not know of becomes a crash if the consumer is killed.
-        self._share = prefetch.PREFORK_SHARE if runner.is_prefork else 1.0
+        self._share = prefetch.RECORDED_SHARE if runner.policy.records_starts else 1.0
         self._lock = threading.Lock()
         self._places: list[int] = []
         self._seconds = 0.0

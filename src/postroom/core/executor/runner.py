@@ -70,7 +70,7 @@ class QueueRunner:
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
         self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)
-        self.is_prefork = any(each.prefork(name) for each in self._select(Extension.prefork))
+        self.policy = self._extensions.policy(name)
         self._version = -1
         try:
             for extension in reversed(self._select(Extension.wrap)):

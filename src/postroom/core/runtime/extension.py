@@ -63,18 +63,28 @@ class PlannedSchedule(Struct):
     event: str = ""
 
 
-class Prefork(Struct, frozen=True):
-    """Asks a consumer to run a queue as a prefork server does, such as Celery's worker:
+class QueuePolicy(Struct, frozen=True, kw_only=True):
+    """How a consumer runs a queue, beyond the options of ``assign_queue``. Only an extension can set these
+    properties. Each is independent of the others, and the defaults are those of an ordinary queue."""
 
-    - All such queues share a pool of ``processes`` executors, or of one for each core, unless the command sizes it.
-    - ``recycle_events`` counts the events of all queues, and a shutdown waits for running events however long.
-    - The broker records each start. An event that may have started, and has no outcome, always gets the header
-      ``CRASHES``, so that its worker can decide whether to run it again. It is not quarantined.
-    - ``intervals`` has the seconds between two starts in this consumer, by the events' name.
-    """
-
-    processes: int | None = None
-    intervals: dict[str, float] = {}
+    process_pool: bool = False
+    """The queue shares one pool of single-threaded executors with the other queues that have this property, unless
+    the command sizes the pool. It may occupy the whole pool, however long its events take."""
+    pool_size: int | None = None
+    """The number of executors in that pool, by default one for each core. The largest size of its queues holds."""
+    recycle_counts_all: bool = False
+    """``recycle_events`` counts the events of all queues in an executor, not only those of this queue."""
+    delays_shutdown: bool = False
+    """A shutdown waits for the running events however long they take, unless the command gives a grace period."""
+    records_starts: bool = False
+    """The broker records each start. An event that may have started, and has no outcome, always gets the header
+    ``CRASHES``, so that its worker can decide whether to run it again. It is never quarantined."""
+    start_intervals: dict[str, float] = {}
+    """The seconds between two starts in one consumer, by the events' name."""
+    sets_time_limits: bool = False
+    """The worker sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
+    sibling_prefix: str = ""
+    """Publishers may create any queue whose name begins with this, and the consumer warns if nobody serves one."""
 
 
 ConsumerMoment = Literal["ready", "stopping", "stopped"]
@@ -101,8 +111,8 @@ class Extension:
     def declare(self, queue: str) -> None:
         """Assigns a worker to a queue that the command names and that has none, if it belongs to this extension."""
 
-    def prefork(self, queue: str) -> Prefork | None:
-        """Returns how the queue is run, if it is run as by a prefork server."""
+    def policy(self, queue: str) -> QueuePolicy | None:
+        """Returns how a consumer runs the queue, if it belongs to this extension and is not run like any other."""
         return None
 
     def before_serving(self, queues: Sequence[str]) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from .extension import Extension
+from .extension import Extension, QueuePolicy
 
 
 class Builtin(Struct, frozen=True):
@@ -64,6 +64,11 @@ class Extensions:
         if names or headers:
             found += [self._load(each) for each in self._catalog if each.name in names or each.header in headers]
         return [each for each in found if getattr(type(each), hook.__name__) is not hook]
+
+    def policy(self, queue: str) -> QueuePolicy:
+        """Returns the queue's policy from the first extension that has one for it, or else the default."""
+        policies = (each.policy(queue) for each in self.select(Extension.policy))
+        return next(filter(None, policies), QueuePolicy())
 
     def copy(self) -> "Extensions":
         """Returns an independent collection with the same installed extensions."""
