@@ -5,9 +5,9 @@ from celery import Celery
 from kombu import Queue
 from kombu.common import Broadcast
 
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.celery.extension import CeleryExtension
 from postroom.celery.queues import declared, is_urgent, names
-from postroom.core.queues.discovery import celery_queue
 
 
 def app_with(**settings) -> Celery:

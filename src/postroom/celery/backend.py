@@ -9,6 +9,7 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.core.publish.uncommitted import uncommitted
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
@@ -17,7 +18,6 @@ from postroom.extensions.results.states import ResultState
 from . import result_rows as rows
 from .chords import Chord
 from .django_setup import apply_settings
-from .result_rows import QUEUE
 
 MIN_POLL_INTERVAL: Final = 0.002
 POLL_SHARE: Final = 0.1
@@ -83,7 +83,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._has_stored = True
         if not rows.insert(event, state=int(state), body=body, expires=expires):
             now = time.time()
-            if not rows.change(_REPLACE, int(state), body, now, expires, QUEUE, event, now):
+            if not rows.change(_REPLACE, int(state), body, now, expires, CELERY_RESULTS, event, now):
                 rows.insert(event, state=int(state), body=body, expires=expires)  # it may have been deleted since
 
     def delete(self, key: bytes) -> None:
@@ -92,7 +92,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def cleanup(self) -> None:
         """Deletes the expired rows, at most once a minute."""
-        results(QUEUE).clean()
+        results(CELERY_RESULTS).clean()
 
     def process_cleanup(self) -> None:
         """Celery calls this after each task, so no periodic task has to delete expired results."""
@@ -112,7 +112,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         for first in range(0, len(events), MAX_IDS_PER_STATEMENT):
             some = events[first : first + MAX_IDS_PER_STATEMENT]
             statement = _READ.format(", ".join(["%s"] * len(some)))
-            found.update((event, bytes(body)) for event, body in rows.select(statement, QUEUE, *some, time.time()))
+            selected = rows.select(statement, CELERY_RESULTS, *some, time.time())
+            found.update((event, bytes(body)) for event, body in selected)
         return [found.get(event) for event in events]
 
     # Waiting

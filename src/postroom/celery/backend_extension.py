@@ -5,7 +5,7 @@ from typing import Any
 
 from celery import Celery
 
-from postroom.base.settings import CELERY_PREFIX
+from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, problem
 from postroom.core.queues.signals import Drop
@@ -16,7 +16,6 @@ from postroom.core.runtime.runtime import current
 from postroom.extensions.results.results import results, results_beside
 
 from .chords import is_duplicate
-from .result_rows import QUEUE
 
 
 def install(app: Celery) -> None:
@@ -31,7 +30,7 @@ class BackendExtension(Extension):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         if not queue.startswith(CELERY_PREFIX):
             return handler
-        results(QUEUE)
+        results(CELERY_RESULTS)
 
         def drop_duplicate(attempt: Attempt) -> Any:
             if is_duplicate(attempt.payload):
@@ -41,5 +40,5 @@ class BackendExtension(Extension):
         return drop_duplicate
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
-        if broker is not None and results_beside(broker, QUEUE) is None:
+        if broker is not None and results_beside(broker, CELERY_RESULTS) is None:
             yield problem("result_backend", "RabbitMQ cannot keep the results of tasks", HOW_TO_GIVE)

@@ -20,11 +20,10 @@ from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
-from postroom.base.settings import CELERY_PREFIX
+from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, ok, warning
 from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.discovery import celery_queue
 from postroom.core.queues.schedule_times import Schedule, Tick, schedule_of
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt, current_event
@@ -36,7 +35,6 @@ from .message import TaskMessage, body_of, headers_of
 
 log = logging.getLogger("postroom")
 
-PREFIX: Final = "celery-beat."
 HEADER: Final = "postroom_beat_entry"
 """The header with the entry's name, in a task that Postroom has published."""
 SENT_BY_BEAT: Final = "celery_beat_task"
@@ -54,7 +52,7 @@ def install(app: Celery) -> None:
 
 def queues() -> tuple[str, ...]:
     """Returns the names of the entries' queues, which each consumer of Celery's tasks serves too."""
-    return tuple(name for name in current().registry.assignments if name.startswith(PREFIX))
+    return tuple(name for name in current().registry.assignments if name.startswith(BEAT_PREFIX))
 
 
 class Beat(Extension):
@@ -172,7 +170,7 @@ def _queue(name: str) -> str:
     plain = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII).strip("-")[:60]
     if plain != name or name in ("dead", "stream"):
         plain += "-" + hashlib.sha256(name.encode()).hexdigest()[:6]
-    return PREFIX + plain
+    return BEAT_PREFIX + plain
 
 
 def _is_call_of(entry: Mapping[str, Any], task: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

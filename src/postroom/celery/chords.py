@@ -24,11 +24,11 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN
 
 from . import result_rows as rows
 from .message import TaskMessage, headers_of
-from .result_rows import QUEUE
 
 log = logging.getLogger("postroom")
 
@@ -70,7 +70,7 @@ def is_duplicate(message: TaskMessage) -> bool:
     event = rows.shortened(f"chord-body-{claim}-{headers['id']}")
     if rows.insert(event, source=token, expires=rows.expiry(DEFAULT_RETENTION)):
         return False
-    return any(first != token for _, first in rows.select(_READ_OWN, QUEUE, event))
+    return any(first != token for _, first in rows.select(_READ_OWN, CELERY_RESULTS, event))
 
 
 class Chord:
@@ -80,7 +80,7 @@ class Chord:
         self._backend = backend
         self._id = group_id
         self._event = rows.shortened(backend.get_key_for_chord(group_id))
-        self._key = QUEUE, self._event
+        self._key = CELERY_RESULTS, self._event
 
     def begin(self, header_result_args: Sequence[Any]) -> None:
         """Prepares the chord, before its header is published."""

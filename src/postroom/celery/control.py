@@ -16,9 +16,8 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 
 from postroom.base.policy.report import WorkerReport
-from postroom.base.settings import CELERY_PREFIX
+from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.core.queues.discovery import celery_queue
 from postroom.core.relay import background_relay
 from postroom.core.runtime.runtime import broker, current, publish_timeout
 from postroom.operate.health.listing import in_broker

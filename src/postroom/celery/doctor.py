@@ -14,8 +14,8 @@ from celery.app.task import Task
 from kombu.common import Broadcast
 
 from postroom.base.formatting import counted
-from postroom.base.settings import CELERY_PREFIX
 from postroom.base.url import masked
+from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.core.queues import registry

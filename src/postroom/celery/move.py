@@ -9,7 +9,7 @@ from kombu.exceptions import OperationalError
 
 from postroom.base.formatting import counted
 from postroom.base.url import masked_url
-from postroom.core.queues.discovery import celery_queue
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events.move import Moved
 

@@ -10,7 +10,7 @@ from celery.app.routes import MapRoute
 from kombu.common import Broadcast
 
 from postroom.base.wire.message import MAX_BODY_BYTES
-from postroom.core.queues.discovery import celery_queue
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
 

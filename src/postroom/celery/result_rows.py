@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import broker
 from postroom.extensions.results.results import results
 from postroom.extensions.results.retrying import retry_while_unavailable
 
-QUEUE: Final = "celery-results"
 MAX_KEY_LENGTH: Final = 128
 """The width of the column ``event`` in the application's database."""
 
@@ -46,11 +46,11 @@ def insert(
     expires: float | None = None,
 ) -> bool:
     """Inserts a row, by default the key's own. Returns False if it exists. The other rows expire with that one."""
-    return bool(change(_INSERT, QUEUE, event, step, item, state, source, body, time.time(), expires))
+    return bool(change(_INSERT, CELERY_RESULTS, event, step, item, state, source, body, time.time(), expires))
 
 
 def forget(event: str) -> None:
-    change(_FORGET, QUEUE, event)
+    change(_FORGET, CELERY_RESULTS, event)
 
 
 def expiry(seconds: float | None) -> float | None:
@@ -73,7 +73,7 @@ def _run(statement: str, values: tuple[object, ...], idempotent: bool, changes: 
 
 def _in_application(statement: str, values: tuple[object, ...], changes: bool) -> Any:
     """Runs a statement in the application's database. Celery lets async code block, but Django does not."""
-    run = partial(results(QUEUE).table, statement, values, changes)
+    run = partial(results(CELERY_RESULTS).table, statement, values, changes)
     asyncio = sys.modules.get("asyncio")
     if asyncio is None or asyncio._get_running_loop() is None:
         return run()

@@ -20,9 +20,9 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
 
-from postroom.base.settings import CELERY_PREFIX
 from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.questions import Cancelling
 from postroom.core.consumer.shared_log import read_record

@@ -15,8 +15,8 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from kombu.transport import memory, virtual
 
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.brokers.base import Figures, MissingQueue
-from postroom.core.queues.discovery import celery_queue
 from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
 

@@ -5,7 +5,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from postroom.base.settings import DEFAULT_GRACE
-from postroom.core.queues.discovery import celery_queue
+from postroom.base.wire.reserved_names import celery_queue
 
 from .app_and_broker import application_for
 from .errors import UsageError

@@ -116,6 +116,16 @@ def awaits_result(headers: Mapping[str, Header]) -> bool:
     return REPLY_TO in headers or STEP in headers
 
 
+def is_continuation(headers: Mapping[str, Header]) -> bool:
+    """Returns whether the event continues the work of an earlier event, whose id it has."""
+    return RUNNER in headers
+
+
+def continuation_token(headers: Mapping[str, Header]) -> str:
+    """Returns what distinguishes a continuation from the other events with its id, or an empty string."""
+    return text(headers, RUNNER)
+
+
 def key(headers: Mapping[str, Header], name: str = KEY) -> str | None:
     """Returns the event's ordering key, or its key for limits if ``name`` is ``LIMIT_KEY``. None if it has none."""
     value = headers.get(name)

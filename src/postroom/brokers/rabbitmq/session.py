@@ -223,7 +223,7 @@ class RabbitMQSession(Session):
         has the same id, and must run even then."""
         known = self._cancelled.known
         gone = [each for each in deliveries if CancelledEvent(each.queue, each.message.id) in known]
-        gone = [each for each in gone if h.RUNNER not in each.message.headers]
+        gone = [each for each in gone if not h.is_continuation(each.message.headers)]
         for delivery in gone:
             log.info("%s %s is deleted: it was cancelled while it waited", delivery.queue, delivery.message.id)
         self.ack(gone)

@@ -1,6 +1,6 @@
 """Calls the hooks for an event that becomes a dead letter.
 
-The built-in extensions *record* the burial in the state of a flow or in a kept result, and that must succeed before
+The built-in extensions *record* the burial in the state that they keep for the event, and that must succeed before
 the dead letter is stored. The application is *notified* afterwards, on a best-effort basis. Each of the two has an
 executor of its own, so that the application's hooks cannot delay the recording.
 """

@@ -187,4 +187,4 @@ def _key(delivery: Delivery) -> Key:
     """Returns an identity that survives redelivery. It differs for a retry, and for another event that continues the
     same work under the same id."""
     headers = delivery.message.headers
-    return delivery.queue, delivery.message.id, h.number(headers, h.GENERATION), h.text(headers, h.RUNNER)
+    return delivery.queue, delivery.message.id, h.number(headers, h.GENERATION), h.continuation_token(headers)

@@ -42,7 +42,7 @@ class MissedTicks:
 
     def _is_replaced(self, event: InFlightEvent, queue: QueueState) -> bool:
         """Only a tick that the schedule has published and that has never started is replaced. A retry or a requeued
-        dead letter has headers. A flow, whose queue has companions, may have started without leaving one."""
+        dead letter has headers. If the queue has companions, the work may have begun there, leaving no header."""
         message, schedule = event.delivery.message, queue.declaration.schedule
         if schedule is None or not queue.skips_ticks or queue.declaration.companions or event.delivery.returns:
             return False

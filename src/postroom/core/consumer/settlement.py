@@ -349,7 +349,7 @@ class Settlement:
             was_buried, verdict = isinstance(verdict, Bury), policy.buried({}, reason, "", self.moment())
             self._log.verdict(delivery, verdict)
             try:
-                # The hooks need the event's own headers, which name the flow that waits for it.
+                # The hooks need the event's own headers, which say who waits for it.
                 headers = policy.buried(delivery.message.headers, reason, "", self.moment()).headers
                 if not was_buried and (problem := await self._call_hooks(delivery, headers)):
                     raise PostroomError(f"its burial cannot be recorded: {problem}")
@@ -376,7 +376,7 @@ class Settlement:
         return await self._session.bury(delivery, verdict.headers)
 
     async def _call_hooks(self, delivery: Delivery, headers: Headers) -> str:
-        """Updates the event's flow and kept result, and returns the problem if that fails. Then waits up to
+        """Has the extensions record the burial, and returns the problem if that fails. Then waits up to
         ``HOOKS_TIMEOUT`` for the application's hooks, which keep running if the burial proceeds without them."""
         if self._hooks is None:
             return ""

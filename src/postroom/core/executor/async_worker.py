@@ -142,7 +142,7 @@ class WorkerTasks:
         reply: bytes | None = None
         try:
             slot.arm(item.place)
-            payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+            payload = await asyncio.to_thread(runner.open, item) if runner.may_block(item) else runner.open(item)
             events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
             attempt = Attempt(
                 runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping, slot.interruption
@@ -165,7 +165,7 @@ class WorkerTasks:
         for item in items:
             try:
                 slot.arm(item.place)  # decoding runs the application's code too
-                payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+                payload = await asyncio.to_thread(runner.open, item) if runner.may_block(item) else runner.open(item)
                 good.append((item, event_of(runner.name, item), payload))
             except BaseException as raised:  # noqa: BLE001 - it is the failure of this event
                 report.settle(item, _cause(raised, slot.disarm()), None, slot.started, False)
@@ -188,11 +188,6 @@ class WorkerTasks:
 def _cancel(task: "asyncio.Task[None]", statements: Scope) -> None:
     if task.cancel():
         statements.cancel()
-
-
-def _opens_slowly(item: Item) -> bool:
-    """Returns whether an extension uses a database before it admits the event."""
-    return h.STEP in item.headers or h.CANCELS in item.headers
 
 
 def _cause(error: BaseException, why: BaseException | None) -> BaseException:

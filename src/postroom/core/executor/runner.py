@@ -135,6 +135,10 @@ class QueueRunner:
             extension.on_failure(self.name, item, error, failed)
         return failed
 
+    def may_block(self, item: Item) -> bool:
+        """Returns whether ``open`` may wait for a database, because a header of the event calls for an extension."""
+        return bool(item.headers) and not self._extensions.headers.isdisjoint(item.headers)
+
     def open(self, item: Item) -> Any:
         """Returns the payload of an event that may run. Raises Expired, Unsupported, Undecodable, and whatever an
         extension's ``admit`` or the application's own decoding raises."""

@@ -4,13 +4,12 @@ import importlib
 import importlib.util
 import inspect
 import pkgutil
-import re
 import sys
 from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
 
-from postroom.base.settings import CELERY_PREFIX, DJANGO
+from postroom.base.settings import DJANGO
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, did_you_mean
@@ -73,16 +72,6 @@ def load_celery() -> None:
             f"the setting celery is {name!r}, but Celery is missing: pip install 'postroom[celery]'"
         )
     importlib.import_module("postroom.celery.application").load(name)
-
-
-def celery_queue(name: str) -> str:
-    """Returns the name of the queue that stands for Celery's queue ``name``. A character that Postroom does not allow
-    there is replaced by its code, so ``mail:eu`` becomes ``celery.mail-3a-eu``."""
-    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _code_of, name, flags=re.ASCII)
-
-
-def _code_of(character: re.Match[str]) -> str:
-    return f"-{character[0].encode().hex()}-"
 
 
 def _application(module: ModuleType, target: str) -> object:

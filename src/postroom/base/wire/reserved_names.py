@@ -1,0 +1,27 @@
+"""The queue names that Postroom reserves for Celery. Commands and brokers know them without importing Celery."""
+
+import re
+from typing import Final
+
+CELERY_PREFIX: Final = "celery."
+"""Begins the names of the queues that stand for Celery's."""
+BEAT_PREFIX: Final = "celery-beat."
+"""Begins the names of the scheduled queues that stand for the entries of ``beat_schedule``."""
+CELERY_RESULTS: Final = "celery-results"
+"""The queue name in the rows of the result backend. It is no real queue."""
+
+
+def celery_queue(name: str) -> str:
+    """Returns the name of the queue that stands for Celery's queue ``name``. A character that Postroom does not allow
+    there is replaced by its code, so ``mail:eu`` becomes ``celery.mail-3a-eu``."""
+    return CELERY_PREFIX + re.sub(r"[^\w.-]|(?:^|\.)(?=(?:dead|stream)$)", _code_of, name, flags=re.ASCII)
+
+
+def _code_of(character: re.Match[str]) -> str:
+    return f"-{character[0].encode().hex()}-"
+
+
+def records_starts(queue: str) -> bool:
+    """Returns whether consumers record the starts of this queue's events. The name says so, because a broker may
+    have to prepare for that in a command that has not imported the application."""
+    return queue.startswith((CELERY_PREFIX, BEAT_PREFIX))
