@@ -2,8 +2,10 @@
 
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from postroom.base.settings import DJANGO
 from postroom.base.wire.event import Event, Progress
 from postroom.core.publish.cancel import acancel_event, cancel_event
 from postroom.core.publish.publish import (
@@ -24,8 +26,8 @@ from postroom.core.runtime.attempt import current_event, current_events
 from postroom.core.runtime.configuration import Configuration
 from postroom.core.runtime.extensions import Builtin, Extensions
 from postroom.core.runtime.registry import Registry
-from postroom.core.runtime.runtime import Runtime, configure, start
-from postroom.errors import StepFailed
+from postroom.core.runtime.runtime import Runtime, configure, current, start
+from postroom.errors import DeclarationError, StepFailed
 from postroom.extensions import CATALOG
 from postroom.live.send import asend_event, send_event
 
@@ -99,10 +101,25 @@ __version__ = "0.1.0"
 
 __path__.append(f"{__path__[0]}/legacy")
 
+
+def _load_celery() -> None:
+    """Imports the Celery application that the settings name, if they name one, and declares its queues."""
+    name = current().configuration.celery()
+    if name is None:
+        return
+    if find_spec("celery") is None:
+        raise DeclarationError(
+            f"the setting celery is {name!r}, but Celery is missing: pip install 'postroom[celery]'"
+        )
+    import_module("postroom.celery.application").load(name)
+
+
 # The runtime is assembled here and nowhere else. It connects to nothing, and loads no extension, until it is used.
-# Django's own extension is listed here, because the package ``extensions`` is below ``django`` and must not know it.
-_DJANGO = Builtin("connections", "postroom.django.connections:FreshConnections", module="postroom.django.project")
-start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO))))
+# Django and Celery are named here, because the packages ``core`` and ``extensions`` are below them.
+_DJANGO = Builtin(
+    "connections", "postroom.django.connections:FreshConnections", module="postroom.django.project", app=DJANGO
+)
+start(Runtime(Configuration(), Registry(load_configured), Extensions((*CATALOG, _DJANGO), (), [_load_celery])))
 
 _LATE = {
     "extensions.event_status": ("EventStatus", "aevent_status", "event_status"),

@@ -53,7 +53,8 @@ class Machine:
         self.broker = SimulatedBroker()
         self.database = SimulatedDatabase(self.broker)
         system.replace({connect: {"connect": lambda *_, **__: self.broker}})
-        runtime.start(runtime.Runtime(Configuration(), Registry(load_configured), Extensions(CATALOG), time.time))
+        extensions = Extensions(CATALOG, integrations=runtime.current().extensions.integrations)
+        runtime.start(runtime.Runtime(Configuration(), Registry(load_configured), extensions, time.time))
         runtime.current().configuration.use_database(self.database)
 
     def start(self, node: str, module: str, *arguments: str, **environment: str) -> Process:

@@ -49,8 +49,9 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
     found = site.client("""
         import json
         from datetime import UTC, datetime
-        from postroom.core.queues import discovery, registry
-        discovery.load_celery()
+        from postroom.core.queues import registry
+        from postroom.core.runtime.runtime import current
+        current().extensions.load_integrations()
         schedule = registry.assignment("celery-beat.unlucky").schedule
         first = schedule.after(datetime(2027, 1, 1, tzinfo=UTC))
         print(json.dumps([str(first), str(schedule.after(first))]))

@@ -1,6 +1,8 @@
 """Finds the Celery application that the setting ``celery`` names, and assigns a worker to its queues."""
 
-from celery import Celery
+from functools import cache
+
+from celery import Celery, _state
 from celery.app.utils import find_app
 
 from postroom.core.runtime.runtime import current
@@ -49,3 +51,12 @@ def find(name: str) -> Celery:
     if not isinstance(app, Celery):
         raise SettingsError(f"the setting celery is {name!r}, which is no Celery application: {advice}")
     return app
+
+
+_find = cache(find)
+
+
+def publishing_app() -> Celery:
+    """Returns the application that the settings name, or else Celery's current one. Kombu knows of neither."""
+    name = current().configuration.celery()
+    return _state.get_current_app() if name is None else _find(name)

@@ -1,6 +1,6 @@
 """Attaches a Celery application to the consumer and its executors."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -67,6 +67,11 @@ class CeleryExtension(Extension):
     def on_consumer(self, moment: ConsumerMoment) -> None:
         if self._lifecycle is not None:
             self._lifecycle.announce(moment)
+
+    def move_in(self, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[tuple[str, int]]:
+        from .move import move  # only the command needs it
+
+        return move(self.app, url, queues, progress)
 
     @cached_property
     def _runner(self) -> "TaskRunner":

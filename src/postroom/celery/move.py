@@ -11,9 +11,8 @@ from postroom.base.formatting import counted
 from postroom.base.url import masked_url
 from postroom.base.wire.reserved_names import celery_queue
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.events.move import Moved
 
-from .publishing import publish_task, publishing_app
+from .publishing import publish_task
 from .queues import names
 
 PING_TIMEOUT: Final = 2.0
@@ -21,15 +20,15 @@ DELAY_LEVELS: Final = 28  # the queues of Celery's native delayed delivery
 OF_THE_DELIVERY: Final = ("application_headers", "body_encoding", "delivery_tag", "content_type", "content_encoding")
 
 
-def move(url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[Moved]:
-    """Moves the tasks of these Celery queues, or of all that the application names, and yields the result for each.
-    Ids, countdowns and canvas stay. A task is acknowledged after Postroom has confirmed it, so an interruption may
-    leave one in both brokers.
+def move(app: Celery, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterator[tuple[str, int]]:
+    """Moves the tasks of these Celery queues, or of all that the application names, and yields each queue with its
+    number. Ids, countdowns and canvas stay. A task is acknowledged after Postroom has confirmed it, so an
+    interruption may leave one in both brokers.
 
     Raises PostroomError if Celery's workers still run, and at the end if anything was left behind."""
     if url.startswith("postroom:"):
         raise PostroomError("--from-celery takes the broker_url that Celery had before, such as redis://localhost")
-    app, total = publishing_app(), 0
+    total = 0
     left: list[str] = []
     with app.connection_for_read(url) as connection:
         try:
@@ -38,11 +37,10 @@ def move(url: str, queues: list[str], progress: Callable[[int], None]) -> Iterat
             _refuse_workers(app, connection, queues)
             _restore_unacknowledged(connection.default_channel)
             for queue in queues:
-                moved = Moved(celery_queue(queue))
+                before = total
                 for _ in _move_queue(app, connection, queue, left):
-                    moved.events += 1
                     progress(total := total + 1)
-                yield moved
+                yield celery_queue(queue), total - before
             if delayed := _in_delay_queues(connection):
                 left.append(f"{counted(delayed, 'task')} in the queues celery_delayed_*, until they are due")
         except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:

@@ -4,7 +4,6 @@ import inspect
 import sys
 import time
 from collections.abc import Mapping
-from functools import cache
 from types import FrameType
 from typing import Any
 
@@ -16,18 +15,8 @@ from postroom.core.publish.publish import headers_of, message_of, seconds_of
 from postroom.core.runtime.runtime import current
 
 from . import transactions
-from .application import find
 from .message import pack
 from .queues import is_urgent, queue_of
-
-
-def publishing_app() -> Celery:
-    """Returns the application that the settings name, or else Celery's current one. Kombu knows of neither."""
-    name = current().configuration.celery()
-    return _state.get_current_app() if name is None else _find(name)
-
-
-_find = cache(find)
 
 
 def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bool = True) -> None:

@@ -20,8 +20,9 @@ from postroom.brokers.base import Figures, MissingQueue
 from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
 
+from .application import publishing_app
 from .django_setup import apply_settings
-from .publishing import publish_task, publishing_app
+from .publishing import publish_task
 
 PIDBOX: Final = ".pidbox"
 """Ends the names of the exchanges and queues for control commands and their replies."""

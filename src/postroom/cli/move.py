@@ -3,7 +3,6 @@
 Stop the workers of the other broker first. You can interrupt the command and run it again.
 """
 
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +12,8 @@ from postroom.base.settings import names_database
 from postroom.base.text.printable import safe, show
 from postroom.base.url import masked
 from postroom.brokers.base import Broker
-from postroom.core.queues.discovery import load_celery
 from postroom.core.runtime import runtime
+from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import PostroomError
 from postroom.operate.events.move import move
@@ -70,9 +69,11 @@ def run(args: Any) -> None:
 def _from_celery(broker: Broker, args: Any) -> None:
     if runtime.current().configuration.celery() is None:
         raise PostroomError('name the Celery application in the setting celery, such as "proj.celery:app"')
-    load_celery()
+    extensions = runtime.current().extensions
+    extensions.load_integrations()
     with Progress("tasks") as progress:
-        for moved in import_module("postroom.celery.move").move(args.from_celery, args.names, progress):
-            record(broker, args, "move", moved.queue, f"moved {counted(moved.events, 'task')} into {moved.queue}")
-            progress.wipe()
-            show(f"{safe(moved.queue)}: {counted(moved.events, 'task')} moved", flush=True)
+        for extension in extensions.select(Extension.move_in):
+            for queue, tasks in extension.move_in(args.from_celery, args.names, progress):
+                record(broker, args, "move", queue, f"moved {counted(tasks, 'task')} into {queue}")
+                progress.wipe()
+                show(f"{safe(queue)}: {counted(tasks, 'task')} moved", flush=True)

@@ -3,13 +3,11 @@
 import importlib
 import importlib.util
 import inspect
-import pkgutil
 import sys
 from collections.abc import Iterable
 from types import ModuleType
 from typing import Any, Final
 
-from postroom.base.settings import DJANGO
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, did_you_mean
@@ -30,7 +28,7 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
 
     Raises DeclarationError if there is no such module or object. The application's own errors pass through.
     """
-    name, _, target = ("postroom.django.project" if app == DJANGO else app).partition(":")
+    name, _, target = current().extensions.module_of(app).partition(":")
     try:
         spec = importlib.util.find_spec(name) if name else None
     except ModuleNotFoundError as error:
@@ -45,11 +43,13 @@ def load(app: str, calls_factory: bool = True) -> ModuleType:
     if target and calls_factory and (module, target) not in _created:
         _created[module, target] = _application(module, target)
     if hasattr(module, "__path__"):
+        from postroom.base.system.submodules import import_submodule  # late: a publisher may never get here
+
         for submodule in ("queues", "workers"):
-            load_submodule(name, submodule)
+            import_submodule(name, submodule)
         for each in job_modules([name]):
             importlib.import_module(each)
-    load_celery()
+    current().extensions.load_integrations()
     return module
 
 
@@ -59,19 +59,12 @@ def load_configured() -> None:
     app = current().configuration.app()
     if app is not None:
         load(app, calls_factory=False)
-    load_celery()
+    current().extensions.load_integrations()
 
 
 def load_celery() -> None:
-    """Imports the Celery application that the settings name, if they name one, and declares its queues."""
-    name = current().configuration.celery()
-    if name is None:
-        return
-    if importlib.util.find_spec("celery") is None:
-        raise DeclarationError(
-            f"the setting celery is {name!r}, but Celery is missing: pip install 'postroom[celery]'"
-        )
-    importlib.import_module("postroom.celery.application").load(name)
+    """Calls ``Extensions.load_integrations``."""
+    current().extensions.load_integrations()
 
 
 def _application(module: ModuleType, target: str) -> object:
@@ -104,13 +97,10 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
 
 
 def load_submodule(package: str, name: str) -> None:
-    """Imports ``package.name`` if it exists. If it is a package, also imports every module in it."""
-    full = f"{package}.{name}"
-    if importlib.util.find_spec(full) is None:
-        return
-    module = importlib.import_module(full)
-    for submodule in pkgutil.iter_modules(getattr(module, "__path__", ())):
-        importlib.import_module(f"{full}.{submodule.name}")
+    """Calls ``import_submodule``."""
+    from postroom.base.system.submodules import import_submodule
+
+    import_submodule(package, name)
 
 
 def job_modules(packages: Iterable[str]) -> list[str]:

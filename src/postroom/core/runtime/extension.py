@@ -196,3 +196,9 @@ class Extension:
     def publish_schedule(self, name: str) -> str:
         """Publishes an event of one of these schedules now, and returns its id."""
         raise KeyError(name)
+
+    def move_in(self, url: str, queues: list[str], progress: Callable[[int], None]) -> Iterable[tuple[str, int]]:
+        """Moves the events that wait in another library's broker at ``url`` into Postroom, and yields each queue
+        with its number. ``queues`` are that library's names, and empty for all. ``progress`` gets the total so far.
+        Raises PostroomError."""
+        return ()

@@ -16,7 +16,8 @@ class Builtin(Struct, frozen=True):
 
     It applies to a worker whose declaration asks for ``name``, and to any event that has ``header``. With ``module``,
     it applies to everything once the application has imported that module. ``stores_state``: it may keep state for
-    an event outside the queue, so it takes part in every cancellation, whatever the event's worker is.
+    an event outside the queue, so it takes part in every cancellation, whatever the event's worker is. ``app`` is a
+    short name for ``module`` in the setting of that name.
     """
 
     name: str
@@ -24,18 +25,28 @@ class Builtin(Struct, frozen=True):
     header: str | None = None
     module: str | None = None
     stores_state: bool = False
+    app: str | None = None
 
 
 class Extensions:
     """Selects the extensions that apply, outermost first: the built-in ones that a module has triggered, the
-    installed ones in their order, and then the built-in ones that a declaration or a header asks for."""
+    installed ones in their order, and then the built-in ones that a declaration or a header asks for.
 
-    def __init__(self, catalog: Sequence[Builtin], installed: Sequence[Extension] = ()) -> None:
+    Each of ``integrations`` imports another library's application, if the settings name one, and installs the
+    extensions for it. It may be called any number of times."""
+
+    def __init__(
+        self,
+        catalog: Sequence[Builtin],
+        installed: Sequence[Extension] = (),
+        integrations: Sequence[Callable[[], None]] = (),
+    ) -> None:
         self.headers = frozenset(each.header for each in catalog if each.header is not None)
         """The headers that trigger a built-in extension."""
         self.stateful = tuple(each.name for each in catalog if each.stores_state)
         """The names to select whenever an event is cancelled."""
         self.installed = list(installed)
+        self.integrations = integrations
         self._catalog = catalog
         self._by_module = {each.module: each for each in catalog if each.module is not None}
         self._loaded: dict[str, Extension] = {}
@@ -44,6 +55,15 @@ class Extensions:
     def install(self, extension: Extension, outermost: bool = False) -> None:
         """Adds an extension for all queues. For a worker that has started, it applies from the next event on."""
         self.installed.insert(0 if outermost else len(self.installed), extension)
+
+    def load_integrations(self) -> None:
+        """Imports the applications of other libraries that the settings name, and declares their queues."""
+        for load in self.integrations:
+            load()
+
+    def module_of(self, app: str) -> str:
+        """Returns the module for which ``app`` is a short name, or else ``app`` itself."""
+        return next((module for module, each in self._by_module.items() if each.app == app), app)
 
     def version(self) -> int:
         """Returns a number that grows when an extension is installed, or triggered by the import of a module."""
@@ -72,7 +92,7 @@ class Extensions:
 
     def copy(self) -> "Extensions":
         """Returns an independent collection with the same installed extensions."""
-        return Extensions(self._catalog, self.installed)
+        return Extensions(self._catalog, self.installed, self.integrations)
 
     def _load(self, builtin: Builtin) -> Extension:
         if builtin.name not in self._loaded:
