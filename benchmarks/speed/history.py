@@ -32,7 +32,7 @@ from postroom import queue_json_publish_many
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.message import new_id
 from postroom.brokers.segments import GapRow
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore, store_of
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
@@ -92,7 +92,7 @@ def _search(result: Result, broker: str, short: bool) -> None:
             result.at_most(f"{way}_slowest", max(times.values()), 0.5)
 
 
-def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> Attempt:
+def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> RecordedAttempt:
     """Packs so many attempts at a time, as a consumer does in a second, and returns the first. To save time, the
     segments of ten minutes are appended together. They are then merged as usual."""
     began, chance = time.time() - seconds, random.Random(1)
@@ -102,7 +102,9 @@ def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> At
         attempts = []
         for number in range(start, min(records, start + at_once)):
             ended, took = now + (number - start) * 1e-5, chance.random()
-            attempt = Attempt(queue, new_id(), ended, took, "consumed", 1, ended - 1, "web-1", 4711, "3f9a1c2b")
+            attempt = RecordedAttempt(
+                queue, new_id(), ended, took, "consumed", 1, ended - 1, "web-1", 4711, "3f9a1c2b"
+            )
             attempt.fields = {"order": [str(number)], "customer": [f"c{number % CUSTOMERS}@example.com"]}
             if number % 1000 == 0:
                 attempt.outcome, attempt.error, attempt.parent_id = "failed", "HTTPError: 503", f"parent-{number}"
@@ -119,7 +121,7 @@ def _fill(store: HistoryStore, records: int, at_once: int, seconds: float) -> At
     return first
 
 
-def _searches(store: HistoryStore, first: Attempt) -> dict[str, Callable[[], object]]:
+def _searches(store: HistoryStore, first: RecordedAttempt) -> dict[str, Callable[[], object]]:
     """Each search returns something true if it has found what it must."""
     middle = store.find(until=(first.ended + time.time()) / 2, limit=1)[0].cursor
     return {
@@ -135,7 +137,7 @@ def _searches(store: HistoryStore, first: Attempt) -> dict[str, Callable[[], obj
     }
 
 
-def _pages(here: Scene, first: Attempt) -> dict[str, Callable[[], object]]:
+def _pages(here: Scene, first: RecordedAttempt) -> dict[str, Callable[[], object]]:
     """Starts the dashboard. Each of the returned functions loads a page, and says whether it shows what it must."""
     here.start("-m", "postroom", "dashboard", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
     find_address = partial(re.search, r"(http://127\S+/)\?token=\S+")

@@ -15,7 +15,7 @@ from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import schema
 from postroom.brokers.segments import GapRow
 from postroom.core.history import store as store_module
-from postroom.core.history.attempt import Attempt, LogLine
+from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import UNRECORDED, HistoryStore
 from postroom.errors import BrokerError
 from testbed.waiting import PATIENCE, eventually
@@ -48,7 +48,7 @@ def store(broker):
 
 
 def attempt(id, outcome="consumed", queue="mails", ago=0.0, **others):
-    return Attempt(queue, id, time.time() - ago, 0.5, outcome, **others)
+    return RecordedAttempt(queue, id, time.time() - ago, 0.5, outcome, **others)
 
 
 def write(store, *attempts):
@@ -82,7 +82,7 @@ def test_attempts_are_found_by_whole_values_newest_first(store):
 @anywhere
 def test_pages_have_each_attempt_once_although_many_ended_at_the_same_time(store):
     now = time.time()
-    attempts = [Attempt("mails", f"{n:04}", now - n % 3, 0.0, "consumed") for n in range(2100)]
+    attempts = [RecordedAttempt("mails", f"{n:04}", now - n % 3, 0.0, "consumed") for n in range(2100)]
     write(store, *attempts[::2])
     write(store, *attempts[1::2])
     paged = store.find(limit=400)
@@ -123,7 +123,7 @@ def test_merging_keeps_every_attempt_and_old_ones_are_deleted(broker, store):
     write(store, attempt("old", ago=8 * 86400))
     hour = time.time() // 3600 * 3600 - 7200
     for n in range(40):
-        write(store, Attempt("mails", f"{n:02}", hour + n, 0.0, "consumed"))
+        write(store, RecordedAttempt("mails", f"{n:02}", hour + n, 0.0, "consumed"))
     before = store.find()
     store.maintain()
     assert len(before) == 40

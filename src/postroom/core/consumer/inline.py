@@ -30,7 +30,7 @@ from postroom.core.executor.protocol import (
     Scoreboard,
     new_scoreboard_file,
 )
-from postroom.core.executor.report import Report
+from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
@@ -63,7 +63,7 @@ class InlineConsumer:
         log: Log,
         moment: Callable[[], Moment] = current_moment,
     ) -> None:
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, OutcomeReport] = {}
         self.deliveries = Deliveries(broker, loop, "in-process", log, self, moment=moment)
         self.settlement = self.deliveries.settlement
         self._log = log
@@ -191,10 +191,10 @@ class InlineConsumer:
         for error in errors:
             log.error("%s: a function of on_buried has raised", name(event), exc_info=error)
 
-    def start(self, queue: str) -> Report:
+    def start(self, queue: str) -> OutcomeReport:
         """Starts the queue's worker, and before it the lifespans. Exceptions from their setup propagate."""
         self._lifespans.start()
-        report = Report(
+        report = OutcomeReport(
             self.runner_for(queue),
             self._scoreboard,
             lambda *outcomes: self._messages.extend(outcomes),

@@ -16,7 +16,7 @@ from postroom.core.runtime.worker_loop import current_loop
 
 from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import RUNNING, Item, Scoreboard
-from .report import Report
+from .report import OutcomeReport
 from .slot import Slot
 from .stack import of_task
 
@@ -64,7 +64,7 @@ class WorkerTasks:
     whose task was cancelled before it started is queued again.
     """
 
-    def __init__(self, report: Report, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, report: OutcomeReport, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
         self._runner = report.runner
         self._report = report
         self._slots = slots
@@ -206,7 +206,7 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
         slot.restart(limit)
 
 
-def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
+def consume_here(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
     loop = current_loop.get()
     tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)

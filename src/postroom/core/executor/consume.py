@@ -12,7 +12,7 @@ from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
 
 from .protocol import FINISHED, RUNNING, SENT, Item
-from .report import Report
+from .report import OutcomeReport
 from .runner import QueueRunner
 from .slot import Slot
 
@@ -31,7 +31,7 @@ def items_of(job: Job) -> list[Item]:
     return job if isinstance(job, list) else [job]
 
 
-def consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
+def consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> None:
     """Consumes one event on the calling thread, and reports its outcome. ``idle``: no other event waits behind it."""
     runner = report.runner
     runner.compose()
@@ -41,12 +41,12 @@ def consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
         runner.context.copy().run(_consume_one, report, item, slot, idle)
 
 
-def _surrounded(consume: Callable[..., None], report: Report, *arguments: Any) -> None:
+def _surrounded(consume: Callable[..., None], report: OutcomeReport, *arguments: Any) -> None:
     with entered(report.runner.around_delivery):
         consume(report, *arguments)
 
 
-def _consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
+def _consume_one(report: OutcomeReport, item: Item, slot: Slot, idle: bool) -> None:
     if report.runner.has_database:
         slot.begin()
     reply, error = _attempt(slot, item.place, report.runner.run, item, slot.restart)
@@ -54,7 +54,7 @@ def _consume_one(report: Report, item: Item, slot: Slot, idle: bool) -> None:
     slot.vacate()
 
 
-def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
+def consume_batch(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     """Consumes a batch on the calling thread, and reports the outcome of each event. A batch that fails is split in
     half and run again, until the failing events are isolated."""
     report.runner.compose()
@@ -62,7 +62,7 @@ def consume_batch(report: Report, items: list[Item], slot: Slot) -> None:
     slot.vacate()
 
 
-def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
+def _consume_parts(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     runner, scoreboard = report.runner, report.scoreboard
     if runner.has_database:
         slot.begin()
@@ -85,7 +85,7 @@ def _consume_parts(report: Report, items: list[Item], slot: Slot) -> None:
         stack += reversed(end_part(report, part, error, slot.started, not stack))
 
 
-def begin_part(report: Report, part: list[Opened], restart_time_limit: Callable[..., None]) -> Attempt:
+def begin_part(report: OutcomeReport, part: list[Opened], restart_time_limit: Callable[..., None]) -> Attempt:
     """Marks a batch, or a part of one, as running, and returns its attempt."""
     runner = report.runner
     report.scoreboard.mark_all([item.place for item, _, _ in part], RUNNING)
@@ -93,7 +93,7 @@ def begin_part(report: Report, part: list[Opened], restart_time_limit: Callable[
     return Attempt(runner.name, messages, events, list(payloads), runner.clock, restart_time_limit)
 
 
-def marking_done(report: Report, part: list[Opened]) -> AbstractContextManager[None]:
+def marking_done(report: OutcomeReport, part: list[Opened]) -> AbstractContextManager[None]:
     """Within the block, ``Event.done`` marks these events as finished on the scoreboard, which survives a crash."""
     if report.runner.options.once:  # a failure rolls back what the worker has done
         return nullcontext()
@@ -109,7 +109,7 @@ def marking_done(report: Report, part: list[Opened]) -> AbstractContextManager[N
 
 
 def end_part(
-    report: Report, part: list[Opened], error: BaseException | None, started: float, idle: bool
+    report: OutcomeReport, part: list[Opened], error: BaseException | None, started: float, idle: bool
 ) -> list[list[Opened]]:
     """Reports the outcome of a batch, or of a part of one. If several events have failed together, returns the two
     halves of those that the worker has not marked as done, which must run again."""

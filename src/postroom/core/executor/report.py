@@ -24,7 +24,7 @@ MAX_BUFFERED_SECONDS: Final = prefetch.AHEAD_SECONDS / 2  # of run time, so that
 FLUSH_INTERVAL: Final = 0.05  # seconds for which an outcome stays buffered, if the next event is slow
 
 
-class Report:
+class OutcomeReport:
     """Sends the outcomes of ``runner`` to the consumer. Successes are batched, and failures and replies are sent at
     once. Any of the queue's threads may use it.
 

@@ -9,7 +9,7 @@ from typing import Final
 from .consume import Job, consume_batch, consume_one, items_of
 from .own_thread import OwnThread
 from .protocol import Item, Scoreboard
-from .report import Report
+from .report import OutcomeReport
 from .slot import Slot
 from .worker_log import Running
 
@@ -80,7 +80,7 @@ class QueueThreads:
     """Runs the events of one synchronous worker. It takes threads from the pool, and releases them when no event
     waits. ``own`` is the thread on which the worker has started, if it must consume there."""
 
-    def __init__(self, report: Report, pool: ThreadPool, own: OwnThread | None) -> None:
+    def __init__(self, report: OutcomeReport, pool: ThreadPool, own: OwnThread | None) -> None:
         self._report = report
         self._pool = pool
         self._jobs: deque[Job] = deque()

@@ -28,7 +28,7 @@ from .protocol import (
     Stop,
     Work,
 )
-from .report import FLUSH_INTERVAL, Report
+from .report import FLUSH_INTERVAL, OutcomeReport
 from .runner import QueueRunner
 from .slot import Slot
 from .threads import QueueThreads, ThreadPool
@@ -56,7 +56,7 @@ class Workers:
         self._pool = ThreadPool(scoreboard, threads, self._main)
         self._queues: dict[str, QueueThreads | WorkerTasks] = {}
         self._async_slots: Slots | None = None
-        self._reports: list[Report] = []
+        self._reports: list[OutcomeReport] = []
         self._waiting: SimpleQueue[None] = SimpleQueue()  # gets an item when there is something to send soon
         self._send = send
         self._progress: dict[tuple[str, str], event.Progress] = {}  # the latest of each event, by its queue and id
@@ -64,7 +64,7 @@ class Workers:
         """Returns the events that the synchronous workers are consuming."""
         recycles = any(runner.options.recycle_memory for runner, _ in started)
         for runner, thread in started:
-            report = Report(runner, scoreboard, send, self._waiting, recycles)
+            report = OutcomeReport(runner, scoreboard, send, self._waiting, recycles)
             self._reports.append(report)
             if runner.kind.is_async:
                 from . import async_worker

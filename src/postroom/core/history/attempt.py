@@ -32,7 +32,7 @@ class LogLine(Struct, array_like=True, gc=False):
     text: str
 
 
-class Attempt(Struct, array_like=True, omit_defaults=True, gc=False):
+class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     """An attempt that has ended. This is the stored format, so add new fields at the end, with defaults.
 
     ``ended`` and ``published`` are Unix times, and ``seconds`` is the duration, if it is known. ``attempt`` counts
@@ -77,6 +77,9 @@ class Attempt(Struct, array_like=True, omit_defaults=True, gc=False):
     def has_details(self) -> bool:
         """Whether the attempt has anything that may quote its payload."""
         return bool(self.error or self.fields or self.log or self.traceback or self.payload is not None)
+
+
+Attempt = RecordedAttempt
 
 
 class Gap(Struct, frozen=True):

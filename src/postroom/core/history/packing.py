@@ -13,7 +13,7 @@ import msgspec
 from postroom.brokers.segments import BUCKETS, Segment
 from postroom.errors import BrokerError
 
-from .attempt import Attempt
+from .attempt import RecordedAttempt
 
 MAX_ATTEMPTS: Final = 1000  # in one segment. A search unpacks the whole segment, which takes a millisecond
 MAX_BYTES: Final = 256_000  # of one segment before it is compressed, unless it has only one attempt
@@ -22,11 +22,11 @@ DETAILS: Final = "\0details"
 """The key of the segments from which something may have to be erased."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Attempt]).decode
+_decode = msgspec.msgpack.Decoder(list[RecordedAttempt]).decode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-def pack(attempts: Sequence[Attempt], mergeable: bool = True) -> Iterator[Segment]:
+def pack(attempts: Sequence[RecordedAttempt], mergeable: bool = True) -> Iterator[Segment]:
     """Yields segments for attempts of one queue. With ``mergeable``, the last may be merged later if it is small."""
     for start in range(0, len(attempts), MAX_ATTEMPTS):
         part = attempts[start : start + MAX_ATTEMPTS]
@@ -41,7 +41,7 @@ def pack(attempts: Sequence[Attempt], mergeable: bool = True) -> Iterator[Segmen
         yield Segment(part[0].queue, min(ended), max(ended), hour, _keys(part), zlib.compress(encoded, 1))
 
 
-def unpack(body: bytes, hint: str | None = None) -> list[Attempt]:
+def unpack(body: bytes, hint: str | None = None) -> list[RecordedAttempt]:
     """Returns the attempts of a segment. With a ``hint``, it may leave out those that do not contain this text in
     any case, which is several times faster. Raises BrokerError if the segment is damaged."""
     try:
@@ -73,7 +73,7 @@ def hashed(key: str) -> bytes:
     return zlib.crc32(key.encode("utf-8", "backslashreplace")).to_bytes(4, "big")
 
 
-def _keys(attempts: Sequence[Attempt]) -> list[bytes]:
+def _keys(attempts: Sequence[RecordedAttempt]) -> list[bytes]:
     """Returns the hashes of the attempts' keys, by bucket."""
     keys = {each.id for each in attempts}
     for outcome, name in {(each.outcome, each.name) for each in attempts}:

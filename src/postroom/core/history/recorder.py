@@ -18,7 +18,7 @@ from postroom.brokers.segments import GapRow, Segment
 from postroom.brokers.session import Delivery
 from postroom.errors import PostroomError
 
-from .attempt import Attempt, LogLine, storable, values_of
+from .attempt import LogLine, RecordedAttempt, storable, values_of
 from .store import PENDING_SECONDS, HistoryStore
 
 log = logging.getLogger("postroom")
@@ -63,7 +63,7 @@ class Recorder:
         self._host, self._pid = storable(socket.gethostname()), os.getpid()
         self._lines: dict[tuple[str, str], list[LogLine]] = {}
         # Each counter has one thread that changes it, and a deque is thread-safe, so ``record`` needs no lock.
-        self._buffer: deque[tuple[list[Attempt], int]] = deque()
+        self._buffer: deque[tuple[list[RecordedAttempt], int]] = deque()
         self._added = self._taken = 0  # bytes
         self._refused = self._reported = 0  # calls of ``record`` that found the buffer full
         self._began = self._packed_until = time.time()
@@ -86,7 +86,9 @@ class Recorder:
         attempts = []
         for event in events:
             message = event.message
-            attempt = Attempt(queue, message.id, now, seconds, outcome, 1, message.published, host, pid, release)
+            attempt = RecordedAttempt(
+                queue, message.id, now, seconds, outcome, 1, message.published, host, pid, release
+            )
             if headers := message.headers:
                 attempt.attempt += h.number(headers, h.ATTEMPTS)
                 attempt.name = h.name_of(headers)
@@ -148,7 +150,7 @@ class Recorder:
         """Moves the buffered attempts into writes, each with the consumer's gap as it is after that write."""
         since, refused = self._packed_until, self._refused
         now = max(time.time(), since + 0.001)
-        attempts: list[Attempt] = []
+        attempts: list[RecordedAttempt] = []
         for _ in range(len(self._buffer)):
             its, size = self._buffer.popleft()
             self._taken += size
@@ -185,7 +187,7 @@ class Recorder:
             for each in dropped:
                 self._lose(each.first, each.last, "the history has been unavailable for too long")
 
-    def _read_payload(self, attempt: Attempt) -> None:
+    def _read_payload(self, attempt: RecordedAttempt) -> None:
         kept, body = self.queues.get(attempt.queue, _NOTHING), attempt.payload or b""
         attempt.payload = body[:MAX_PAYLOAD_BYTES] if kept.details else None
         if kept.search_by:

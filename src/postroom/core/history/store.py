@@ -22,7 +22,7 @@ from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError
 
 from . import packing
-from .attempt import Attempt, Gap, storable
+from .attempt import Gap, RecordedAttempt, storable
 from .stream import StreamSegments
 
 UNRECORDED: Final = "finished" + RECENT_SUFFIX
@@ -67,7 +67,7 @@ class HistoryStore:
         until: float = math.inf,
         before: str | None = None,
         limit: int = 100,
-    ) -> list[Attempt]:
+    ) -> list[RecordedAttempt]:
         """Returns the latest attempts that match all given filters, newest first. ``value`` is the whole value of
         ``field``, or of any field in ``search_by``, in any case. ``parent`` is the id of the event that published
         them. ``before`` is the ``cursor`` of the previous page's last attempt. See ``gaps`` before you conclude that
@@ -87,7 +87,7 @@ class HistoryStore:
         else:
             key = None if outcome is None and name is None else packing.kind_key(outcome, name)
 
-        def select(attempts: list[Attempt]) -> list[Attempt]:
+        def select(attempts: list[RecordedAttempt]) -> list[RecordedAttempt]:
             for attribute, wanted in (("id", id), ("parent_id", parent), ("outcome", outcome), ("name", name)):
                 if wanted is not None:
                     its = attrgetter(attribute)
@@ -122,11 +122,11 @@ class HistoryStore:
         concerned = (gap for gap in gaps if queues is None or not gap.queues or not {*gap.queues}.isdisjoint(queues))
         return sorted((gap for gap in concerned if gap.until >= since), key=attrgetter("since"))
 
-    def erase(self, matches: Callable[[Attempt], bool], dry_run: bool = False) -> list[Attempt]:
+    def erase(self, matches: Callable[[RecordedAttempt], bool], dry_run: bool = False) -> list[RecordedAttempt]:
         """Removes the fields, payload, log, error and traceback of the attempts that ``matches`` selects among those
         that have any, and returns these attempts as they were. That they have run stays on record. It also works if
         the history has been turned off."""
-        erased: list[Attempt] = []
+        erased: list[RecordedAttempt] = []
         seen: set[int] = set()
         for _ in range(MAX_RESTARTS if self.keeps_details else 0):
             candidates = self._tables.candidates(packing.hashed(packing.DETAILS), 0.0, math.inf)
@@ -153,7 +153,7 @@ class HistoryStore:
 
     # For the recorder
 
-    def pack(self, attempts: Sequence[Attempt]) -> list[Segment]:
+    def pack(self, attempts: Sequence[RecordedAttempt]) -> list[Segment]:
         """Returns the segments for these attempts, without what this store must not keep."""
         by_queue = defaultdict(list)
         for each in attempts if self.keeps_details else map(_concealed, attempts):
@@ -185,12 +185,12 @@ class HistoryStore:
         self,
         candidates: list[tuple[int, str, float]],
         hint: str | None,
-        select: Callable[[list[Attempt]], list[Attempt]],
+        select: Callable[[list[RecordedAttempt]], list[RecordedAttempt]],
         limit: int,
-    ) -> list[Attempt] | None:
+    ) -> list[RecordedAttempt] | None:
         """Returns the latest selected attempts of these segments, or None if one of them is gone."""
         candidates.sort(key=itemgetter(2), reverse=True)
-        found: list[Attempt] = []
+        found: list[RecordedAttempt] = []
         oldest = -math.inf  # the time that an attempt must reach to get into the full list
         unpacked = self._unpacked([id for id, _, _ in candidates], hint)
         for (_, _, last), (_, attempts) in zip(candidates, unpacked, strict=True):
@@ -204,14 +204,16 @@ class HistoryStore:
                 found = [each for each in found if each.ended >= oldest]
         return sorted(found, key=attrgetter("cursor"), reverse=True)[:limit]
 
-    def _unpacked(self, ids: Sequence[int], hint: str | None = None) -> Iterator[tuple[int, list[Attempt] | None]]:
+    def _unpacked(
+        self, ids: Sequence[int], hint: str | None = None
+    ) -> Iterator[tuple[int, list[RecordedAttempt] | None]]:
         """Yields the attempts of each segment, or None if it no longer exists."""
         for start in range(0, len(ids), 25):
             bodies = self._tables.bodies(page := ids[start : start + 25])
             for id in page:
                 yield id, packing.unpack(bodies[id], hint) if id in bodies else None
 
-    def _erase(self, id: int, attempts: list[Attempt], chosen: list[bool]) -> bool:
+    def _erase(self, id: int, attempts: list[RecordedAttempt], chosen: list[bool]) -> bool:
         kept = [
             _bare(each, each.error and ERASED) if is_chosen else each
             for each, is_chosen in zip(attempts, chosen, strict=True)
@@ -251,18 +253,18 @@ def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
     return broker.history_tables() or StreamSegments(broker)
 
 
-def _has_value(attempt: Attempt, field: str | None, value: str) -> bool:
+def _has_value(attempt: RecordedAttempt, field: str | None, value: str) -> bool:
     if not attempt.fields:
         return False
     lists = attempt.fields.values() if field is None else [attempt.fields.get(field, [])]
     return any(value.casefold() in map(str.casefold, values) for values in lists)
 
 
-def _bare(attempt: Attempt, error: str) -> Attempt:
+def _bare(attempt: RecordedAttempt, error: str) -> RecordedAttempt:
     return structs.replace(attempt, error=error, fields={}, payload=None, log=[], traceback="")
 
 
-def _concealed(attempt: Attempt) -> Attempt:
+def _concealed(attempt: RecordedAttempt) -> RecordedAttempt:
     if not attempt.has_details:
         return attempt
     # Postroom writes the reasons for an interruption. Any other error may quote the payload after its type.
@@ -274,7 +276,7 @@ def _concealed(attempt: Attempt) -> Attempt:
     return bare
 
 
-def _revealed(attempt: Attempt, digest: str | None, value: str | None) -> Attempt:
+def _revealed(attempt: RecordedAttempt, digest: str | None, value: str | None) -> RecordedAttempt:
     """Replaces the digest that was searched for by its value, and removes the others."""
     attempt.fields = {path: [value or ""] for path, digests in attempt.fields.items() if digest in digests}
     return attempt

@@ -25,7 +25,7 @@ from postroom import (
 )
 from postroom.core.executor.consume import consume_one
 from postroom.core.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
-from postroom.core.executor.report import Report
+from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
@@ -161,7 +161,7 @@ def test_wherever_a_time_limit_strikes(postroom: Room, monkeypatch: pytest.Monke
         before = sys.gettrace()
         sys.settrace(trace if strike else None)
         try:
-            consume_one(Report(lane, page, said.append), item, guard, True)
+            consume_one(OutcomeReport(lane, page, said.append), item, guard, True)
         finally:
             sys.settrace(before)
         return calls
