@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 from celery import Celery
 from celery.utils.time import rate
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.core.queues.assign import AssignQueue
-from postroom.core.runtime.extension import ConsumerMoment, Extension, QueuePolicy
+from postroom.core.runtime.extension import Extension, QueuePolicy
 from postroom.core.runtime.runtime import current
 
 from . import beat

@@ -11,10 +11,10 @@ from celery.fixups.django import DjangoFixup
 from celery.utils.log import ColorFormatter
 from celery.utils.nodenames import default_nodename
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.text.log_lines import Escaping
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.core.executor.worker_log import WorkerLog
-from postroom.core.runtime.extension import ConsumerMoment
 
 
 class Lifecycle:

@@ -29,7 +29,7 @@ from postroom.core.consumer.shared_log import read_record
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import Runtime, broker, current, publish_timeout
+from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import BrokerError
 
 from . import interrupted
@@ -60,7 +60,7 @@ def revoke(keys: list[Key], terminate: bool) -> None:
     revocation = Revocation(keys, terminate)
     if broker().other_processes:
         message = Message(new_id(), msgspec.json.encode(revocation), {}, time.time())
-        broker().publish(STREAM, [message], 0, publish_timeout())
+        broker().publish(STREAM, [message], 0, settings().publish_timeout)
     if not broker().other_processes or current() in _known:
         _revoked().add(revocation, time.time())
 
@@ -173,7 +173,7 @@ class _Revoked:
                 self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id, Cancelling.ANY)
 
 
-_known: Final[WeakKeyDictionary[Runtime, _Revoked]] = WeakKeyDictionary()  # each test has a runtime of its own
+_known: Final[WeakKeyDictionary[object, _Revoked]] = WeakKeyDictionary()  # by runtime, as each test has its own
 os.register_at_fork(after_in_child=_known.clear)
 
 

@@ -8,7 +8,7 @@ import msgspec
 from postroom import Tick
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.consumer.schedule_publisher import event_id
+from postroom.base.wire.tick_ids import tick_id
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import new_queue
 from tests.core.consumer.simulated import SimulatedStage
@@ -49,7 +49,7 @@ def test_only_ticks_that_never_started_and_are_replaced_are_dropped(simulated: S
     today = datetime.fromtimestamp(time.time(), UTC).replace(hour=0, minute=0, second=0, microsecond=0)
 
     def publish(queue: str, due: datetime, id: str = "", headers: dict | None = None) -> str:
-        message = Message(id or event_id(queue, due), msgspec.json.encode(Tick(due)), headers or {}, time.time())
+        message = Message(id or tick_id(queue, due), msgspec.json.encode(Tick(due)), headers or {}, time.time())
         simulated.broker.publish(queue, [message], 0, PATIENCE)
         return message.id
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -12,6 +12,9 @@ from postroom.base.wire.event import Progress
 from .failures import FailureReport
 
 MAX_RUNNING: Final = 100
+
+ConsumerMoment = Literal["ready", "stopping", "stopped"]
+"""The points in its life that a consumer announces to the application."""
 
 
 class Running(Struct, frozen=True):

@@ -4,8 +4,8 @@ import asyncio
 import logging
 from typing import Final
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.core.executor.protocol import Announce, HooksDone
-from postroom.core.runtime.extension import ConsumerMoment
 from postroom.errors import DeclarationError
 
 from .executor_process import ExecutorProcess

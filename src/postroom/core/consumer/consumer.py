@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.retry import restart_delay
 from postroom.base.settings import DEFAULT_GRACE
 from postroom.base.system.background_tasks import BackgroundTasks
@@ -22,7 +23,6 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked, without_login
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
-from postroom.core.runtime.extension import ConsumerMoment
 from postroom.core.runtime.runtime import connect
 from postroom.errors import DeclarationError, SettingsError
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.tick_ids import due_of
 
 from .in_flight import InFlightEvent
 from .queue_state import QueueState
-from .schedule_publisher import due_of
 from .settlement import Settlement
 
 

@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
+from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import QueueDeclaration
 from postroom.core.queues.schedule_doubts import doubt
@@ -203,8 +204,7 @@ class ScheduledQueue:
             return
         self._own = id
         messages = [
-            Message(event_id(self._queue, due), msgspec.json.encode(Tick(due)), {}, time.time())
-            for due in claim.times
+            Message(tick_id(self._queue, due), msgspec.json.encode(Tick(due)), {}, time.time()) for due in claim.times
         ]
         seconds = until - time.monotonic()
         if seconds <= 0:  # another consumer may take it over
@@ -277,18 +277,7 @@ def stream_of(queue: str) -> str:
     return f"{queue}{SUFFIX}"
 
 
-def event_id(queue: str, due: datetime) -> str:
-    """Returns the id of the queue's event for this due time, such as ``report@2027-03-01T07:00:00Z``."""
-    return f"{queue}@{due.isoformat().removesuffix('+00:00')}Z"
-
-
-def due_of(queue: str, id: str) -> datetime | None:
-    """Returns the due time in an id that ``event_id`` has made for this queue, or None for any other id."""
-    try:
-        due = datetime.fromisoformat(id.removeprefix(f"{queue}@"))
-    except ValueError:
-        return None
-    return due if due.tzinfo is not None and event_id(queue, due) == id else None
+event_id = tick_id
 
 
 def _now() -> datetime:

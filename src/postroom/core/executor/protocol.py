@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.verdict import FailedAttempt
 from postroom.base.settings import HistoryOptions
 from postroom.base.text.log_lines import LogStyle
@@ -26,7 +27,7 @@ from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
 from postroom.core.queues.schedule_times import Schedule
 from postroom.core.runtime.database import ConnectionPool
-from postroom.core.runtime.extension import ConsumerMoment, QueuePolicy
+from postroom.core.runtime.extension import QueuePolicy
 
 SOFT_LIMIT = signal.SIGURG
 """The signal that makes an executor raise TimeLimitReached or EventCancelled in a worker. It is not SIGALRM, because

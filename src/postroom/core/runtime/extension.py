@@ -18,10 +18,11 @@ Where several extensions surround something, the first one is the outermost. ``e
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from postroom.base.policy.report import ConsumerMoment
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
@@ -85,9 +86,6 @@ class QueuePolicy(Struct, frozen=True, kw_only=True):
     """The worker sets each event's time limit, so an event may have one although the queue has no ``timeout``."""
     sibling_prefix: str = ""
     """Publishers may create any queue whose name begins with this, and the consumer warns if nobody serves one."""
-
-
-ConsumerMoment = Literal["ready", "stopping", "stopped"]
 
 
 class Extension:
