@@ -19,8 +19,6 @@ TEST_BROKER: Final = "memory://postroom-testing"
 DEFAULT_GRACE: Final = 8.0  # seconds for running events to finish at shutdown
 DJANGO = "django"
 """The value of the setting ``app`` that stands for the Django project of DJANGO_SETTINGS_MODULE."""
-CELERY_PREFIX: Final = "celery."
-"""Begins the names of the queues that stand for Celery's."""
 WORKERS = "workers"
 RELAY = "relay"
 LIVE = "live"

@@ -255,7 +255,7 @@ class Broker(ABC):
         leave some or all of them, which the caller then has to ``cancel`` one by one. Raises BrokerError."""
         return 0
 
-    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling) -> bool | None:
+    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling = Cancelling.ANY) -> bool | None:
         """Asks the consumer that holds an event to cancel it. Returns whether it did, or None if no consumer reports
         the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
         return self._first_answer(Cancel(queue, event_id, how), bool)

@@ -1,11 +1,14 @@
 """Streams, which every broker offers beside its queues: their names, limits and entries, and how they are read."""
 
-from typing import Protocol
+from typing import Protocol, TypeVar
 
+import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
 from postroom.errors import BrokerError
+
+T = TypeVar("T")
 
 STREAM_SUFFIX = ".stream"
 """Ends the name of every stream. A stream is an append-only log with any number of readers."""
@@ -28,6 +31,13 @@ class Entry(Struct, frozen=True):
 
     offset: int
     message: Message
+
+    def decode(self, record: type[T]) -> T | None:
+        """Returns the body as a ``record``, or None for a stream's initial entry and those of foreign programs."""
+        try:
+            return msgspec.json.decode(self.message.body, type=record)
+        except msgspec.DecodeError:
+            return None
 
 
 class StreamChanged(BrokerError):

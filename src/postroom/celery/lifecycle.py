@@ -12,9 +12,8 @@ from celery.utils.log import ColorFormatter
 from celery.utils.nodenames import default_nodename
 
 from postroom.base.policy.report import ConsumerMoment
-from postroom.base.text.log_lines import Escaping
+from postroom.base.text.log_lines import Escaping, Lines
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.core.executor.worker_log import WorkerLog
 
 
 class Lifecycle:
@@ -72,14 +71,14 @@ class Lifecycle:
 
     def _set_up_logging(self) -> None:
         """Lets Celery configure logging. Its records are escaped, and with ``--json`` they get Postroom's format."""
-        ours = next((each for each in logging.root.handlers if isinstance(each, WorkerLog)), None)
+        ours = next((each.formatter for each in logging.root.handlers if isinstance(each.formatter, Lines)), None)
         level = int(self.loglevel) if self.loglevel.isdecimal() else self.loglevel
         self._has_own_logging = bool(self.app.log.setup(level, hostname=self.hostname))
         for handler in (*logging.root.handlers, *logging.getLogger("celery.task").handlers):
             if not isinstance(handler.formatter, ColorFormatter):
                 continue
-            if ours is not None and ours.writes_json:
-                handler.setFormatter(ours.formatter)
+            if ours is not None and ours.style.as_json:
+                handler.setFormatter(ours)
             else:
                 handler.formatter.use_color = False  # its colours could not be told from those in a task's error
                 handler.setFormatter(Escaping(handler.formatter))

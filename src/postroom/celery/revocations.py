@@ -24,8 +24,6 @@ from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling
-from postroom.core.consumer.shared_log import read_record
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
@@ -158,7 +156,7 @@ class _Revoked:
             while True:
                 entries = await reader.read()
                 for entry in entries:
-                    if (revocation := read_record(entry, Revocation)) is not None:
+                    if (revocation := entry.decode(Revocation)) is not None:
                         self.add(revocation, entry.message.published)
                         if revocation.terminate and self._caught_up.is_set():
                             self._terminate(set(revocation.keys))
@@ -170,7 +168,7 @@ class _Revoked:
     def _terminate(self, keys: set[Key]) -> None:
         for attempt in self.running.copy():
             if not keys.isdisjoint(self._keys(attempt)):
-                self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id, Cancelling.ANY)
+                self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id)
 
 
 _known: Final[WeakKeyDictionary[object, _Revoked]] = WeakKeyDictionary()  # by runtime, as each test has its own

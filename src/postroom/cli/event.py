@@ -11,7 +11,7 @@ from postroom.base.formatting import first_line, moment, payload, payload_fields
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.errors import PostroomError
 from postroom.operate.events.story import Story, locate, story, without_queue
 from postroom.operate.queue_names import check
@@ -84,7 +84,7 @@ def _page(its: Story) -> str:
     return "\n".join([*lines, *(["", *map(safe, its.gaps)] if its.gaps else [])])
 
 
-def _attempt(its: Attempt) -> list[str]:
+def _attempt(its: RecordedAttempt) -> list[str]:
     release = f", release {its.release}" if its.release else ""
     head = f"attempt {its.attempt}: {its.outcome}, {moment(its.started)}, {span(its.seconds)} on {its.host}{release}"
     log = [f"{moment(line.at)} {line.level} {line.text}" for line in its.log]

@@ -13,8 +13,9 @@ from django.apps import AppConfig, apps
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
+from postroom.base.system.submodules import import_submodule
 from postroom.base.wire.message import Message
-from postroom.core.queues.discovery import job_modules, load_celery, load_submodule
+from postroom.core.queues.discovery import job_modules
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
@@ -44,12 +45,12 @@ def import_workers() -> None:
     _import("workers")
     for name in job_modules(app.name for app in apps.get_app_configs()):
         import_module(name)
-    load_celery()
+    current().extensions.load_integrations()
 
 
 def _import(name: str) -> None:
     for app in apps.get_app_configs():
-        load_submodule(app.name, name)
+        import_submodule(app.name, name)
 
 
 class DjangoDatabase:

@@ -17,11 +17,12 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from postroom.base.policy.checks import unrelayed
+from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.discovery import job_modules, load_celery, load_submodule
+from postroom.core.queues.discovery import job_modules
 from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
@@ -49,7 +50,7 @@ def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs:
     imports."""
     packages = [app.name for app in app_configs or apps.get_app_configs()]
     jobs, before = job_modules(packages), set(sys.modules)
-    imports = {f"{package}.workers": partial(load_submodule, package, "workers") for package in packages}
+    imports = {f"{package}.workers": partial(import_submodule, package, "workers") for package in packages}
     failed = list(_failed_imports(imports | {name: partial(import_module, name) for name in jobs}))
     unimported = [] if failed or app_configs else list(_unimported(jobs, sys.modules.keys() - before))
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
@@ -303,7 +304,7 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
             what = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
             risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
             break
-    load_celery()
+    runtime.current().extensions.load_integrations()
     findings = [each for each in of_extensions(None) if each.level != "ok"]
     risks += [("postroom.W014", f"{each.about}: {each.what}", each.mend) for each in findings]
     return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]

@@ -12,7 +12,7 @@ from postroom.base.wire.message import Headers, Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.segments import GapRow
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import ResultState
@@ -150,7 +150,9 @@ def test_a_hidden_payload_does_not_influence_the_result(broker: Broker) -> None:
 
 def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> None:
     store, began = store_of(broker), time.time() - len(outcomes)
-    attempts = [Attempt("orders", event_id, began + number, 0.1, each) for number, each in enumerate(outcomes)]
+    attempts = [
+        RecordedAttempt("orders", event_id, began + number, 0.1, each) for number, each in enumerate(outcomes)
+    ]
     for attempt in attempts if order else ():
         attempt.fields = {"order": [order]}
     store.append(store.pack(attempts), [GapRow("consumer", time.time(), time.time(), "", "orders")])

@@ -29,7 +29,7 @@ class Lines(logging.Formatter):
         local: Callable[[float], datetime] = datetime.fromtimestamp,
     ) -> None:
         super().__init__()
-        self._look = style
+        self.style = style
         self._describe = describe
         self._local = local
 
@@ -38,10 +38,10 @@ class Lines(logging.Formatter):
         exception = self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
         stack = record.stack_info or ""
         level = record.levelname.lower()
-        if self._look.as_json:
+        if self.style.as_json:
             more = {name: told for name, told in (("exception", exception), ("stack", stack)) if told}
             return json_line({"time": round(record.created, 3), "level": level, "message": text, **fields, **more})
-        time = self._local(record.created).strftime(self._look.clock)
+        time = self._local(record.created).strftime(self.style.clock)
         return safe_record("\n".join(filter(None, (f"{time} {level} {text}", exception, stack))))
 
 

@@ -8,6 +8,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from postroom.base.system.threads import on_new_loop
+from postroom.base.wire.reserved_names import records_starts
 from postroom.brokers.base import Figures, MoveCallback, SweepAction
 from postroom.errors import BrokerError
 
@@ -47,7 +48,7 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
         await suspects.declare(connection)
         declared.add(delays.DUE)
     await topology.declare_queue(connection, queue)
-    if queue.startswith(starts.PREFIXES):
+    if records_starts(queue):
         await starts.declare(connection, queue)
     if keys:
         await topology.declare_shards(connection, queue)

@@ -13,7 +13,6 @@ from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 
@@ -30,8 +29,6 @@ STREAM: Final = {"x-queue-type": "stream", "x-max-length-bytes": 16 << 20, "x-st
 """Room for some 100,000 notes. RabbitMQ deletes the oldest."""
 RENEW_INTERVAL: Final = 10.0  # seconds after which the notes of events that are still held are written again
 ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
-PREFIXES: Final = (CELERY_PREFIX, BEAT_PREFIX)
-"""Begin the names of the queues for which ``postroom declare`` creates the stream."""
 
 
 def stream_of(queue: str) -> str:

@@ -277,9 +277,6 @@ def stream_of(queue: str) -> str:
     return f"{queue}{SUFFIX}"
 
 
-event_id = tick_id
-
-
 def _now() -> datetime:
     """Reads ``time.time``, like the rest of the consumer, so that one virtual clock can stand for all."""
     return datetime.fromtimestamp(time.time(), UTC)

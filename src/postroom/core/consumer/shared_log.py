@@ -78,13 +78,5 @@ class SharedLog(Generic[T]):
         return self._records(entries)
 
     def _records(self, entries: Iterable[Entry]) -> list[tuple[str, T]]:
-        records = [(entry.message.id, read_record(entry, self._record)) for entry in entries]
+        records = [(entry.message.id, entry.decode(self._record)) for entry in entries]
         return [(id, record) for id, record in records if record is not None]
-
-
-def read_record(entry: Entry, record: type[T]) -> T | None:
-    """Decodes the entry. Returns None for a stream's initial entry, and for entries from foreign programs."""
-    try:
-        return msgspec.json.decode(entry.message.body, type=record)
-    except msgspec.DecodeError:
-        return None

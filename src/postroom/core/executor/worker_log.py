@@ -52,7 +52,7 @@ class WorkerLog(logging.StreamHandler[Any]):
         super().__init__()
         self.running: Callable[[], list[Running]] = list
         self.starting = ""
-        self.writes_json = style.as_json
+        self._writes_json = style.as_json
         self._sets_level = False
         self._own_packages = {"postroom"}
         zone = os.environ.get("TZ", "").lstrip(":")  # as the consumer has it; Django's settings change that
@@ -115,7 +115,7 @@ class WorkerLog(logging.StreamHandler[Any]):
             fields["event"] = ids[0]
         if len(ids) > 1:
             fields["events"] = len(ids)
-        if not self.writes_json and not ours:  # JSON has fields for that
+        if not self._writes_json and not ours:  # JSON has fields for that
             others = f"and {len(ids) - 1} more:" if len(ids) > 1 else ""
             text = " ".join(filter(None, (queue, *ids[:1], others, text)))
         return text, {**fields, "logger": record.name}

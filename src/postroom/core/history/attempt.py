@@ -79,9 +79,6 @@ class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
         return bool(self.error or self.fields or self.log or self.traceback or self.payload is not None)
 
 
-Attempt = RecordedAttempt
-
-
 class Gap(Struct, frozen=True):
     """A time in which attempts may have ended that the history lacks. ``kind`` is a key of ``REASONS``. ``queues``
     is empty if the gap concerns all queues."""

@@ -207,7 +207,7 @@ def _job_of(queue: Queue[Any], headers: Headers) -> str:
 
 def _with_parent(queue: Queue[Any], event_id: str | None, headers: Headers) -> Headers:
     """Adds the running event to the headers of one that its worker publishes, and returns them. An event that is
-    published again with its own id, as a Celery task that retries itself is, keeps its parent."""
+    published again with its own id, as by a worker that retries it itself, keeps its parent."""
     if (attempt := running.get()) is None:
         return headers
     parent = attempt.events[0].id if len(attempt.events) == 1 else ""

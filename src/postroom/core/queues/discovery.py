@@ -62,11 +62,6 @@ def load_configured() -> None:
     current().extensions.load_integrations()
 
 
-def load_celery() -> None:
-    """Calls ``Extensions.load_integrations``."""
-    current().extensions.load_integrations()
-
-
 def _application(module: ModuleType, target: str) -> object:
     """Returns the object that ``target`` names in the module, or what it returns if it is a factory."""
     path, parenthesis, _ = target.partition("(")
@@ -94,13 +89,6 @@ def _arguments(call: str) -> tuple[list[Any], dict[str, Any]]:
         return [ast.literal_eval(each) for each in parsed.args], keywords
     except (SyntaxError, ValueError, AttributeError):
         raise DeclarationError(f"{call} is not a call with literal arguments, such as create_app('live')") from None
-
-
-def load_submodule(package: str, name: str) -> None:
-    """Calls ``import_submodule``."""
-    from postroom.base.system.submodules import import_submodule
-
-    import_submodule(package, name)
 
 
 def job_modules(packages: Iterable[str]) -> list[str]:

@@ -36,8 +36,8 @@ class Drop(Signal):
 
 
 class Republished(Drop):
-    """Ends an attempt whose worker has published the retry itself, as a task of Celery's does. The attempt counts as
-    failed if the signal is raised from an error, and otherwise like a ``Retry``."""
+    """Ends an attempt whose worker has published the retry itself. The attempt counts as failed if the signal is
+    raised from an error, and otherwise like a ``Retry``."""
 
 
 class NeedsNewerCode(Signal):

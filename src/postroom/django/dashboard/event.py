@@ -10,7 +10,7 @@ from django.urls import reverse
 from postroom.base.formatting import moment
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.operate.events import actions, dead
 from postroom.operate.events.search import Query
 from postroom.operate.events.story import story
@@ -54,7 +54,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     return answer(request, "event", its.id or "Event", context, queue)
 
 
-def _attempt(its: Attempt, payloads: bool) -> dict[str, Any]:
+def _attempt(its: RecordedAttempt, payloads: bool) -> dict[str, Any]:
     shown = {name: getattr(its, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
     shown["error"] = error_text(its.error, payloads)
     if payloads:

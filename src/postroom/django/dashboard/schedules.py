@@ -9,7 +9,8 @@ from django.urls import reverse
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
-from postroom.core.history.attempt import Attempt
+from postroom.base.wire.reserved_names import BEAT_PREFIX
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import PlannedSchedule
 from postroom.operate.health.schedule_list import planned, publish_now
@@ -18,8 +19,6 @@ from .page import answer, may_change, may_see_payloads, page, record, shown
 from .rows import problem_list
 from .watch import watch
 
-BEAT: Final = "celery-beat."
-"""The beginning of the queue of an entry of Celery's ``beat_schedule``."""
 MAX_SCHEDULES: Final = 200
 REFRESH_INTERVAL: Final = 10
 """Seconds between two updates of the page, each of which asks the broker about every schedule."""
@@ -69,7 +68,7 @@ def _list(request: HttpRequest) -> HttpResponse:
 
 
 def _name(plan: PlannedSchedule) -> str:
-    return plan.name or plan.queue.removeprefix(BEAT)
+    return plan.name or plan.queue.removeprefix(BEAT_PREFIX)
 
 
 def _row(plan: PlannedSchedule, store: HistoryStore, queue_paused: bool, user: Any) -> dict[str, Any]:
@@ -78,7 +77,7 @@ def _row(plan: PlannedSchedule, store: HistoryStore, queue_paused: bool, user: A
     return {
         "plan": plan,
         "name": _name(plan),
-        "origin": "Django admin" if plan.name else "Celery beat" if plan.queue.startswith(BEAT) else "code",
+        "origin": "Django admin" if plan.name else "Celery beat" if plan.queue.startswith(BEAT_PREFIX) else "code",
         "problem": plan.problem and shown(plan.problem, may_see_payloads(user, plan.queue)),
         "latest": plan.latest.timestamp() if plan.latest else None,
         "next": following,
@@ -90,7 +89,7 @@ def _row(plan: PlannedSchedule, store: HistoryStore, queue_paused: bool, user: A
     }
 
 
-def _last_attempt(plan: PlannedSchedule, store: HistoryStore) -> Attempt | None:
+def _last_attempt(plan: PlannedSchedule, store: HistoryStore) -> RecordedAttempt | None:
     """Returns the latest attempt of a schedule that the history has. An entry of Celery's only publishes its task, so
     the attempt of that task is returned, and none before the task has run."""
     if plan.name is not None:
@@ -99,6 +98,6 @@ def _last_attempt(plan: PlannedSchedule, store: HistoryStore) -> Attempt | None:
         # The latest event may not have run yet, so this reaches back one period further.
         since = 2 * plan.latest.timestamp() - plan.next.timestamp() if plan.latest and plan.next else 0.0
         found = store.find(queues=[plan.queue], since=since, limit=1)
-    if found and plan.queue.startswith(BEAT) and found[0].outcome == "consumed":
+    if found and plan.queue.startswith(BEAT_PREFIX) and found[0].outcome == "consumed":
         found = store.find(parent=found[0].id, limit=1)
     return found[0] if found else None

@@ -6,6 +6,7 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
+from postroom.base.wire.tick_ids import tick_id
 from postroom.core.publish.publish import body_of, queue_json_publish
 from postroom.core.queues import registry
 from postroom.core.queues.schedule_doubts import Doubt, doubt
@@ -124,9 +125,7 @@ class Schedule(models.Model):
 
     def event_id(self, due: datetime) -> str:
         """Returns the id of the event that is due at this time."""
-        from postroom.core.consumer.schedule_publisher import event_id  # a web server needs no consumer
-
-        return event_id(f"schedule-{self.pk}", due)
+        return tick_id(f"schedule-{self.pk}", due)
 
     def publish(self) -> str:
         """Publishes an extra event now, and returns its id. Raises the exceptions of ``queue_json_publish``."""

@@ -10,15 +10,14 @@ from msgspec import Struct
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.brokers.base import ResultsTable
 from postroom.brokers.stream import STREAM_SUFFIX
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.extensions.flows.record import stored_in
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import NOT_ENDED
 
-CELERY_RESULTS: Final = "celery-results"
-"""Stands in the column ``queue`` of the rows of Celery's result backend."""
 PAGE_SIZE: Final = 500
 MARK_SIZE: Final = 8
 
@@ -62,7 +61,7 @@ def in_message(value: Value, message: Message) -> bool:
     return False
 
 
-def in_attempt(value: Value, attempt: Attempt) -> bool:
+def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
     """Returns whether the history has the value in an attempt's fields, payload, error or log."""
     return (
         any(value.in_field(path, text) for path, texts in attempt.fields.items() for text in texts)

@@ -15,6 +15,7 @@ from postroom.base.formatting import counted
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, ResultsTable, SweepAction
 from postroom.core.history.recorder import WRITE_INTERVAL
 from postroom.core.history.store import store_of
@@ -28,7 +29,7 @@ from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known
 
 from . import audit, dead, purge
-from .contents import CELERY_RESULTS, PAGE_SIZE, Kept, in_attempt, in_kept, in_message, kept_rows
+from .contents import PAGE_SIZE, Kept, in_attempt, in_kept, in_message, kept_rows
 
 MIN_LENGTH: Final = 3
 """A shorter value needs the name of its field, because it would match the events of many people."""

@@ -15,7 +15,7 @@ from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, created
 from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
@@ -374,7 +374,7 @@ class _Search:
             if is_success:
                 succeeded.add(key)
 
-    def _attempts(self, **filters: Any) -> list[Attempt]:
+    def _attempts(self, **filters: Any) -> list[RecordedAttempt]:
         """Calls ``HistoryStore.find`` with the query's filters and these. A buried attempt has failed too."""
         query = self._query
         filters = {
@@ -389,9 +389,9 @@ class _Search:
         found = [each for outcome in outcomes for each in store_of(self._broker).find(outcome=outcome, **filters)]
         return sorted(found, key=lambda each: each.cursor, reverse=True)[: filters["limit"]]
 
-    def _without_index(self) -> list[Attempt]:
+    def _without_index(self) -> list[RecordedAttempt]:
         """Reads the history backwards, until it has enough attempts or the time is up."""
-        found: list[Attempt] = []
+        found: list[RecordedAttempt] = []
         before = self._query.before or None
         while len(page := self._attempts(before=before, limit=RECENT)):
             found += filter(self._is_wanted, page)
@@ -404,10 +404,10 @@ class _Search:
                 break
         return found
 
-    def _is_wanted(self, attempt: Attempt) -> bool:
+    def _is_wanted(self, attempt: RecordedAttempt) -> bool:
         return self._has_name(attempt.name) and self._query.release in ("", attempt.release)
 
-    def _by_field(self) -> list[Attempt]:
+    def _by_field(self) -> list[RecordedAttempt]:
         value, query = self._value, self._query
         readable = [queue for queue in self._queues if query.readable(queue)]
         only = {"queues": readable} if len(readable) < len(self._queues) else {}
@@ -418,7 +418,7 @@ class _Search:
         found = [each for path, text in lookups for each in self._attempts(value=text, field=path, **only)]
         return [each for each in found if query.readable(each.queue)]
 
-    def _in_attempt(self, attempt: Attempt) -> bool:
+    def _in_attempt(self, attempt: RecordedAttempt) -> bool:
         return self._is_named(attempt.id, attempt.name) or (
             self._query.readable(attempt.queue) and in_attempt(self._value, attempt)
         )
@@ -493,7 +493,7 @@ def hit_of(queue: str, event: Browsed) -> Hit:
     return hit
 
 
-def finished_hit(attempt: Attempt) -> Hit:
+def finished_hit(attempt: RecordedAttempt) -> Hit:
     hit = Hit(attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error)
     hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
     hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}

@@ -9,9 +9,10 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, created, may_be_id
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.brokers.stream import is_stream
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
 from postroom.extensions.results.discarded import is_noted, why_discarded
@@ -20,7 +21,6 @@ from postroom.extensions.results.results import Row, results_beside
 from postroom.extensions.results.states import ResultState
 from postroom.operate.queue_names import known
 
-from .contents import CELERY_RESULTS
 from .search import STATES, Hit, Query, Result, finished_hit, history_gaps, hit_of, outbox_gaps, search
 
 MAX_ATTEMPTS: Final = 100
@@ -41,7 +41,7 @@ class Story(Struct):
     body: bytes | None = None
     fields: dict[str, str] = {}
     result: bytes | None = None
-    attempts: list[Attempt] = []
+    attempts: list[RecordedAttempt] = []
     parent: tuple[str, str] = ("", "")
     children: Result | None = None
     gaps: list[str] = []

@@ -30,7 +30,6 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
-from postroom.core.consumer.shared_log import read_record
 from postroom.errors import PostroomError
 
 from .alert_checker import Checker, Findings
@@ -147,7 +146,7 @@ class Watcher:
             self._host_lock.release()
 
     def _read(self) -> None:
-        record = read_record(self._broker.newest(STREAM), Record) or Record(0, 0.0, {})
+        record = self._broker.newest(STREAM).decode(Record) or Record(0, 0.0, {})
         if record.at != self._newest.at:
             self._newest_since = time.monotonic()
         self._newest = record

@@ -4,7 +4,6 @@ from datetime import UTC, datetime
 
 from postroom.brokers.base import Broker
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
-from postroom.core.consumer.shared_log import read_record
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues import registry
 from postroom.core.queues.schedule_times import Tick
@@ -19,7 +18,7 @@ def planned(broker: Broker) -> list[PlannedSchedule]:
     plans = []
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = read_record(broker.newest(stream_of(name)), Record)
+            record = broker.newest(stream_of(name)).decode(Record)
             latest = None if record is None or record.kind is Kind.BEGIN else record.due
             plans.append(PlannedSchedule(name, str(assignment.schedule), latest, assignment.schedule.after(now)))
     return plans + [plan for each in current().extensions.select(Extension.schedules) for plan in each.schedules()]

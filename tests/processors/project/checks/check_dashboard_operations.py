@@ -22,7 +22,7 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.segments import GapRow
 from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import HistoryStore
 from postroom.core.runtime.extension import PlannedSchedule
 from postroom.core.runtime.runtime import broker, current, swap
@@ -60,7 +60,7 @@ def measured(ago: float, release: str = "", **queues: Counts) -> None:
 
 
 @pytest.fixture
-def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Attempt], None]:
+def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[RecordedAttempt], None]:
     """Adds an attempt to the history that the schedules' page reads."""
     store = HistoryStore(broker(), HistoryOptions(f"sqlite:///{tmp_path}/history.db"))
     monkeypatch.setattr("postroom.django.dashboard.schedules.store_of", lambda _: store)
@@ -173,7 +173,7 @@ def test_consumers_that_cannot_be_asked_are_not_called_absent(staff: Client, mon
 def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     root: Client, staff: Client, postroom: Any, recorded: Any
 ) -> None:
-    failed = Attempt("stocktaking", "tick-1", time.time(), 2.0, "failed", error="KeyError: secret")
+    failed = RecordedAttempt("stocktaking", "tick-1", time.time(), 2.0, "failed", error="KeyError: secret")
     recorded(failed)
     page = text(root, "/queues/schedules/?find=stocktaking")
     assert "KeyError: secret" in page
@@ -197,9 +197,9 @@ def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: An
     stored = Schedule.objects.create(name="stocktaking", queue="orders", payload="for ada", every="1h")
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
-    recorded(Attempt("orders", "another", time.time(), 2.0, "consumed"))
+    recorded(RecordedAttempt("orders", "another", time.time(), 2.0, "consumed"))
     assert 'data-name="Last attempt">not known' in text(root, "/queues/schedules/")
-    recorded(Attempt("orders", stored.event_id(due), time.time(), 2.0, "buried"))
+    recorded(RecordedAttempt("orders", stored.event_id(due), time.time(), 2.0, "buried"))
     assert ">buried<" in text(root, "/queues/schedules/")
     root.post("/queues/schedules/orders/", {"name": "stocktaking"})
     assert postroom.published("orders") == ["for ada"]
@@ -211,7 +211,7 @@ def test_a_stored_schedule_may_name_a_job_on_a_shared_queue(root: Client, postro
     stored = Schedule.objects.create(name="hourly", queue="count", payload={}, every="1h")
     due = datetime(2026, 1, 1, tzinfo=UTC)
     Schedule.objects.update(latest=due)
-    recorded(Attempt("warehouse", f"{stored.event_id(due)}@count", time.time(), 2.0, "buried"))
+    recorded(RecordedAttempt("warehouse", f"{stored.event_id(due)}@count", time.time(), 2.0, "buried"))
     assert ">buried<" in text(root, "/queues/schedules/")
     root.post("/queues/schedules/warehouse/", {"name": "hourly"})
     assert postroom.published(count) == [{}]
@@ -222,9 +222,13 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
 ) -> None:
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
     monkeypatch.setattr("postroom.django.dashboard.schedules.planned", lambda _: [plan])
-    recorded(Attempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
+    recorded(RecordedAttempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
     assert "not known" in text(staff, "/queues/schedules/")
-    recorded(Attempt("celery.celery", "task", time.time(), 2.0, "buried", parent_queue=plan.queue, parent_id="tick"))
+    recorded(
+        RecordedAttempt(
+            "celery.celery", "task", time.time(), 2.0, "buried", parent_queue=plan.queue, parent_id="tick"
+        )
+    )
     page = text(staff, "/queues/schedules/")
     assert "From Celery beat" in page
     assert ">buried<" in page

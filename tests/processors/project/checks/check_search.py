@@ -14,7 +14,7 @@ from site_ import tasks  # type: ignore[import-not-found]
 from postroom import Queue, assign_queue, queue_json_publish
 from postroom.base.text.matching import Value
 from postroom.brokers.segments import GapRow
-from postroom.core.history.attempt import Attempt, LogLine
+from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.erase import erase
@@ -89,8 +89,10 @@ def test_finished_events_are_found_and_their_details_need_the_permission(
     root, staff = client_of("grace", is_superuser=True), client_of("bob")
     broker().declare("payments")
     store, now = store_of(broker()), time.time()
-    attempts = [Attempt("payments", f"01K{n:03}", now - n, 0.5, "consumed", host="host-1") for n in range(1, 150)]
-    secret = Attempt("payments", "first", now, 0.5, "failed", error="KeyError: 'secret'", release="v2")
+    attempts = [
+        RecordedAttempt("payments", f"01K{n:03}", now - n, 0.5, "consumed", host="host-1") for n in range(1, 150)
+    ]
+    secret = RecordedAttempt("payments", "first", now, 0.5, "failed", error="KeyError: 'secret'", release="v2")
     secret.fields, secret.payload, secret.log = {"order": ["secret"]}, b'"secret"', [LogLine(now, "INFO", "secret")]
     store.append(store.pack([*attempts, secret]), [GapRow("consumer", now, now, "pending", "payments")])
     page = text(staff, "/queues/finished/?id=01K002")

@@ -13,7 +13,6 @@ from postroom.brokers.base import Broker
 from postroom.brokers.stream import Entry
 from postroom.brokers.stream_range import read_to
 from postroom.core.consumer.metrics_records import METRICS, Outcomes
-from postroom.core.consumer.shared_log import read_record
 
 PERIOD: Final = 8 * 3600.0
 
@@ -68,7 +67,7 @@ class Past:
 
     def _add(self, entry: Entry) -> None:
         self._offset = entry.offset
-        if (record := read_record(entry, _Record)) is None:
+        if (record := entry.decode(_Record)) is None:
             return
         self._cut_offs.update(record.cut_off)
         began = record.at // 60 * 60

@@ -14,7 +14,6 @@ from postroom.base.policy.failures import MANY, since_success, together
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.consumer.schedule_publisher import Record, stream_of
-from postroom.core.consumer.shared_log import read_record
 from postroom.core.queues import registry
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
@@ -41,7 +40,7 @@ def read(broker: Broker) -> Schedules:
     at, due = datetime.now(UTC), {}
     for queue, assignment in registry.assignments().items():
         if assignment.schedule is not None:
-            record = read_record(broker.newest(stream_of(queue)), Record)
+            record = broker.newest(stream_of(queue)).decode(Record)
             if record is not None and record.schedule == str(assignment.schedule):  # or else it has not begun
                 due[queue] = assignment.schedule.after(record.due)
     extensions = current().extensions.select(Extension.schedules)

@@ -13,7 +13,6 @@ from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Hazard, low_disk
 from postroom.brokers.postgresql import open_transactions
-from postroom.core.consumer.shared_log import read_record
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
@@ -81,7 +80,7 @@ def _of_live_servers(broker: Broker) -> Iterator[Problem]:
     down = partial(Problem, state=CheckState.NO_LIVE_SERVER, subject="live server", next="postroom live")
     effect = "so browsers receive no live events"
     entry = broker.newest(heartbeat.STREAM)
-    latest, since = read_record(entry, heartbeat.Heartbeat), entry.message.published
+    latest, since = entry.decode(heartbeat.Heartbeat), entry.message.published
     if latest is None:
         if current.live_url.startswith(":") or _sends_live_events(broker):
             yield down(Level.WARNING, what=f"none has reported that it runs, {effect}")
