@@ -20,16 +20,14 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
 
-from postroom.base.settings import CELERY_PREFIX
 from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling
-from postroom.core.consumer.shared_log import read_record
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import Runtime, broker, current, publish_timeout
+from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import BrokerError
 
 from . import interrupted
@@ -60,7 +58,7 @@ def revoke(keys: list[Key], terminate: bool) -> None:
     revocation = Revocation(keys, terminate)
     if broker().other_processes:
         message = Message(new_id(), msgspec.json.encode(revocation), {}, time.time())
-        broker().publish(STREAM, [message], 0, publish_timeout())
+        broker().publish(STREAM, [message], 0, settings().publish_timeout)
     if not broker().other_processes or current() in _known:
         _revoked().add(revocation, time.time())
 
@@ -158,7 +156,7 @@ class _Revoked:
             while True:
                 entries = await reader.read()
                 for entry in entries:
-                    if (revocation := read_record(entry, Revocation)) is not None:
+                    if (revocation := entry.decode(Revocation)) is not None:
                         self.add(revocation, entry.message.published)
                         if revocation.terminate and self._caught_up.is_set():
                             self._terminate(set(revocation.keys))
@@ -170,10 +168,10 @@ class _Revoked:
     def _terminate(self, keys: set[Key]) -> None:
         for attempt in self.running.copy():
             if not keys.isdisjoint(self._keys(attempt)):
-                self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id, Cancelling.ANY)
+                self._broker.cancel_in_hand(attempt.queue, attempt.events[0].id)
 
 
-_known: Final[WeakKeyDictionary[Runtime, _Revoked]] = WeakKeyDictionary()  # each test has a runtime of its own
+_known: Final[WeakKeyDictionary[object, _Revoked]] = WeakKeyDictionary()  # by runtime, as each test has its own
 os.register_at_fork(after_in_child=_known.clear)
 
 

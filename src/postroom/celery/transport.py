@@ -15,13 +15,14 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from kombu.transport import memory, virtual
 
+from postroom.base.wire.reserved_names import celery_queue
 from postroom.brokers.base import Figures, MissingQueue
-from postroom.core.queues.discovery import celery_queue
 from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
 
+from .application import publishing_app
 from .django_setup import apply_settings
-from .publishing import publish_task, publishing_app
+from .publishing import publish_task
 
 PIDBOX: Final = ".pidbox"
 """Ends the names of the exchanges and queues for control commands and their replies."""

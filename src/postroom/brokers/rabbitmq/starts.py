@@ -29,8 +29,6 @@ STREAM: Final = {"x-queue-type": "stream", "x-max-length-bytes": 16 << 20, "x-st
 """Room for some 100,000 notes. RabbitMQ deletes the oldest."""
 RENEW_INTERVAL: Final = 10.0  # seconds after which the notes of events that are still held are written again
 ALARM_INTERVAL: Final = 0.5  # seconds between checks whether an alarm holds up a note
-PREFIXES: Final = ("celery.", "celery-beat.")
-"""Begin the names of the queues for which ``postroom declare`` creates the stream."""
 
 
 def stream_of(queue: str) -> str:

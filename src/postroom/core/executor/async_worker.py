@@ -16,7 +16,7 @@ from postroom.core.runtime.worker_loop import current_loop
 
 from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
 from .protocol import RUNNING, Item, Scoreboard
-from .report import Report
+from .report import OutcomeReport
 from .slot import Slot
 from .stack import of_task
 
@@ -64,7 +64,7 @@ class WorkerTasks:
     whose task was cancelled before it started is queued again.
     """
 
-    def __init__(self, report: Report, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, report: OutcomeReport, slots: Slots, loop: asyncio.AbstractEventLoop) -> None:
         self._runner = report.runner
         self._report = report
         self._slots = slots
@@ -142,7 +142,7 @@ class WorkerTasks:
         reply: bytes | None = None
         try:
             slot.arm(item.place)
-            payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+            payload = await asyncio.to_thread(runner.open, item) if runner.may_block(item) else runner.open(item)
             events, restart = (event_of(runner.name, item),), partial(_restart_time_limit, slot, slot.started)
             attempt = Attempt(
                 runner.name, (item,), events, payload, runner.clock, restart, runner.is_stopping, slot.interruption
@@ -165,7 +165,7 @@ class WorkerTasks:
         for item in items:
             try:
                 slot.arm(item.place)  # decoding runs the application's code too
-                payload = await asyncio.to_thread(runner.open, item) if _opens_slowly(item) else runner.open(item)
+                payload = await asyncio.to_thread(runner.open, item) if runner.may_block(item) else runner.open(item)
                 good.append((item, event_of(runner.name, item), payload))
             except BaseException as raised:  # noqa: BLE001 - it is the failure of this event
                 report.settle(item, _cause(raised, slot.disarm()), None, slot.started, False)
@@ -190,11 +190,6 @@ def _cancel(task: "asyncio.Task[None]", statements: Scope) -> None:
         statements.cancel()
 
 
-def _opens_slowly(item: Item) -> bool:
-    """Returns whether an extension uses a database before it admits the event."""
-    return h.STEP in item.headers or h.CANCELS in item.headers
-
-
 def _cause(error: BaseException, why: BaseException | None) -> BaseException:
     """Returns the exception to report for a worker's ``error``. ``why`` its slot has cancelled it, if so."""
     if isinstance(error, asyncio.CancelledError):
@@ -211,7 +206,7 @@ def _restart_time_limit(slot: Slot, started: float, limit: float | None = None) 
         slot.restart(limit)
 
 
-def consume_here(report: Report, items: list[Item], slot: Slot) -> None:
+def consume_here(report: OutcomeReport, items: list[Item], slot: Slot) -> None:
     """Consumes a batch or single events of an async worker, one after the other, and waits for them."""
     loop = current_loop.get()
     tasks = WorkerTasks(report, Slots(report.scoreboard, None, slot), loop.loop)

@@ -70,7 +70,7 @@ class QueueRunner:
         self._extensions, self._wanted = current().extensions, assignment.extensions
         # This is the innermost handler: a child that the worker forks must not end the transaction around it.
         self._inner = (_in_this_process_async if self.kind.is_async else _in_this_process)(consume)
-        self.is_prefork = any(each.prefork(name) for each in self._select(Extension.prefork))
+        self.policy = self._extensions.policy(name)
         self._version = -1
         try:
             for extension in reversed(self._select(Extension.wrap)):
@@ -134,6 +134,10 @@ class QueueRunner:
         for extension in self._select(Extension.on_failure, item.headers):
             extension.on_failure(self.name, item, error, failed)
         return failed
+
+    def may_block(self, item: Item) -> bool:
+        """Returns whether ``open`` may wait for a database, because a header of the event calls for an extension."""
+        return bool(item.headers) and not self._extensions.headers.isdisjoint(item.headers)
 
     def open(self, item: Item) -> Any:
         """Returns the payload of an event that may run. Raises Expired, Unsupported, Undecodable, and whatever an

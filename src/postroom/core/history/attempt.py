@@ -32,7 +32,7 @@ class LogLine(Struct, array_like=True, gc=False):
     text: str
 
 
-class Attempt(Struct, array_like=True, omit_defaults=True, gc=False):
+class RecordedAttempt(Struct, array_like=True, omit_defaults=True, gc=False):
     """An attempt that has ended. This is the stored format, so add new fields at the end, with defaults.
 
     ``ended`` and ``published`` are Unix times, and ``seconds`` is the duration, if it is known. ``attempt`` counts

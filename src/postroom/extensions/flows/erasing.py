@@ -5,10 +5,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from postroom.base.formatting import counted
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.brokers.base import ResultsTable, SweepAction
 from postroom.core.runtime.erasure import Erasure
 from postroom.core.runtime.runtime import current
-from postroom.extensions.results.results import CELERY_RESULTS, Results, results_beside
+from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
 
 from .cancelling import cancel

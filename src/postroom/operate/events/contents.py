@@ -6,12 +6,12 @@ from typing import Final
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 
 MARK_SIZE: Final = 8
 
 
-def in_attempt(value: Value, attempt: Attempt) -> bool:
+def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
     """Returns whether the history has the value in an attempt's fields, payload, error or log."""
     return (
         any(value.in_field(path, text) for path, texts in attempt.fields.items() for text in texts)

@@ -9,14 +9,15 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, created, may_be_id
+from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.brokers.stream import is_stream
-from postroom.core.history.attempt import Attempt
+from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError
 from postroom.extensions.results.discarded import is_noted, why_discarded
 from postroom.extensions.results.outcomes import why_not_kept
-from postroom.extensions.results.results import CELERY_RESULTS, Row, results_beside
+from postroom.extensions.results.results import Row, results_beside
 from postroom.extensions.results.states import ResultState
 from postroom.operate.queue_names import known
 
@@ -40,7 +41,7 @@ class Story(Struct):
     body: bytes | None = None
     fields: dict[str, str] = {}
     result: bytes | None = None
-    attempts: list[Attempt] = []
+    attempts: list[RecordedAttempt] = []
     parent: tuple[str, str] = ("", "")
     children: Result | None = None
     gaps: list[str] = []
