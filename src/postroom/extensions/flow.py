@@ -32,7 +32,7 @@ _NOT_FOR_STEPS: Final = ("using", "keep_results")
 MAX_SIGNAL_THREADS: Final = 8
 
 StepPayload = Call | Notification | Cancellation
-"""An earlier version has sent notifications and cancellations through the queue of steps."""
+"""Release ad953c2 has sent notifications and cancellations through the queue of steps."""
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

@@ -27,8 +27,9 @@ LIFETIME: Final = 3600.0
 MAX_TOKEN_LENGTH: Final = 3900
 MAX_JSON: Final = 65_536
 _SECRET_ENDINGS: Final = ("", "\n", "\r\n", "\r", " ")
-"""White space around the secret does not matter. But earlier versions included it in the key, and must accept new
-tokens during a deploy. So these usual endings remain in the key that signs, and every process accepts all of them."""
+"""White space around the secret does not matter. But releases 9828227 and ad953c2 include it in the key, and must
+accept new tokens during a deploy. So these usual endings remain in the key that signs, and every process accepts all
+of them."""
 
 
 class Claims(Struct, frozen=True):

@@ -309,7 +309,8 @@ class Configuration:
             )
 
     def _warn_of_former_file(self, base: str, namespace: str) -> None:
-        """Warns if an SQLite file has the white space after the URL in its name, as earlier versions created it."""
+        """Warns if an SQLite file has the white space after the URL in its name. Releases 9828227 and ad953c2
+        created such files."""
         url = str(next((value for value, _ in self._candidates("broker") if value), ""))
         if url.startswith("sqlite:///") and url != trimmed(url):
             import warnings
@@ -351,7 +352,8 @@ def _cleaned(name: str, value: object) -> object:
     if isinstance(value, os.PathLike) and name == "secrets":
         value = os.fspath(value)
     if isinstance(value, str):
-        if name == "live_secret":  # ``live.token`` ignores its white space, but needs it for older processes
+        if name == "live_secret":
+            # ``live.token`` ignores its white space, but needs it for processes of releases 9828227 and ad953c2.
             return value if trimmed(value) else ""
         return bare_url(value) if name in ("broker", "history") else unquoted(value)
     if isinstance(value, list | tuple) and name == "live_origins":

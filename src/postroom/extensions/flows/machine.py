@@ -180,7 +180,7 @@ def _is_responsible(stored: Stored, event: Message) -> bool:
     token = token_of(event)
     if stored.state in SUSPENDED and token.startswith(wake_up_token(stored.record, "")):
         return True
-    # An earlier version did not store which event a dead flow had.
+    # Release ad953c2 did not store which event a dead flow had.
     return token == stored.runner or (stored.state is FlowState.DEAD and not stored.runner)
 
 
@@ -239,7 +239,7 @@ def _suspended(stored: Stored, suspension: Suspension, **changes: object) -> Sto
     record = replace(stored.record, step=step, previous=previous, suspension=suspension, reason="", **changes)
     if suspension.until is None or names:
         return Stored(FlowState.WAITING, "", record)
-    # An earlier version resumes a sleeping flow only for the token in its row, which matters while both versions run.
+    # Release ad953c2 resumes a sleeping flow only for the token in its row, which matters while both versions run.
     return Stored(FlowState.SLEEPING, wake_up_token(record, "timer"), record)
 
 

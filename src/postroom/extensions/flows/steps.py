@@ -159,7 +159,7 @@ def _of_calls(
 
 def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
     """Publishes the events of the missing items. While the broker is unavailable, it retries those that may not have
-    arrived. ``is_old``: an earlier version has begun the flow."""
+    arrived. ``is_old``: release ad953c2 has begun the flow."""
     dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
     left = []
     for item in missing:
@@ -179,7 +179,7 @@ def publish(items: Items, events: list[Message], step: StepKey, missing: Sequenc
 
 
 def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
-    """Returns the random ids that an earlier version has given to the dead child flows of a step, by their header
+    """Returns the random ids that release ad953c2 has given to the dead child flows of a step, by their header
     ``STEP``."""
     found: dict[str, str] = {}
 

@@ -126,7 +126,7 @@ class FlowStore:
     def _wake(self, flow: str, record: Record, delay: float = 0.0, token: str = "") -> None:
         """Publishes a wake-up. Each try has another token, because a publish that fails may still have succeeded."""
         event, tokens = record.event, iter([token])
-        if event is None:  # an earlier version has put the flow to sleep, and its event is delayed
+        if event is None:  # release ad953c2 has put the flow to sleep, and its event is delayed
             if record.cancellation:
                 self.make_due(flow)
             return
@@ -138,7 +138,7 @@ class FlowStore:
         self.publish(self.queue, wake_up, delay)
 
     def make_due(self, flow: str) -> None:
-        """Makes a flow's delayed event ready. That replaces a wake-up if an earlier version has stored no event."""
+        """Makes a flow's delayed event ready. That replaces a wake-up if release ad953c2 has stored no event."""
         self.call(lambda: self.broker.make_due(self.queue, lambda message: message.id == flow))
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
