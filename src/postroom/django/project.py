@@ -11,7 +11,7 @@ import django
 from django.apps import apps
 from django.conf import settings
 
-from postroom.core.queues import declaring
+from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError
 
 from . import manage
@@ -51,6 +51,6 @@ if not apps.ready and not manage.repeat():
     _set_up()
 if not apps.is_installed("postroom.django"):
     raise SettingsError('"postroom.django" is not in INSTALLED_APPS: add it')
-declaring.raise_collected()
+current().registry.raise_collected()
 import_workers()
-declaring.raise_collected()
+current().registry.raise_collected()

@@ -9,8 +9,8 @@ from msgspec import structs
 
 from postroom.base.system.annotations import signature, type_hint
 from postroom.core.queues import registry
-from postroom.core.queues.assign import AssignQueue, Options, assign_queue
-from postroom.core.queues.declaring import declares, here, name_after, refuse
+from postroom.core.queues.assign import AssignQueue, assign_queue
+from postroom.core.queues.declaring import declares, name_after, refuse_declaration
 from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.runtime.attempt import current_attempt
@@ -27,8 +27,6 @@ from .flows.worker import run_async_flow, run_flow
 from .observer import Observed, Observer
 from .results.results import DEFAULT_RETENTION
 
-_NOT_FOR_STEPS: Final = ("using", "keep_results")
-"""Options of a flow that the queue of its parallel steps does not have."""
 MAX_SIGNAL_THREADS: Final = 8
 
 StepPayload = Call | Notification | Cancellation
@@ -79,7 +77,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         try:
             payload = _payload_type(self, target)
         except DeclarationError as error:
-            refuse(error, here())
+            refuse_declaration(error)
         else:
             structs.replace(self, queue=self.queue or target.__name__)._declare(target, payload)
         return cast(FlowFunction[RunType, P, R], target)
@@ -196,7 +194,6 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
     queue = registry.queue(name)
     inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details")
     limits = {option: getattr(queue, option) for option in inherited}
-    options = {option: getattr(given, option) for option in Options.__struct_fields__ if option not in _NOT_FOR_STEPS}
 
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
@@ -211,7 +208,8 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)
-    assign_queue(of_steps, retry_rules=given.retry_rules, **options)(run_async_step if is_async else run_step)
+    for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
+    for_steps._register(run_async_step if is_async else run_step)
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:

@@ -11,7 +11,7 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.decodable import trouble
 from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.declaring import here, name_after, refuse
+from postroom.core.queues.declaring import name_after, refuse_declaration
 from postroom.core.queues.queue import Queue, QueueOptions
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.queues.schedule_times import Missed, Schedule
@@ -104,7 +104,7 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
         else:
             queue = add_job(shared, name, payload, worker, own)
     except DeclarationError as error:
-        refuse(error, here())
+        refuse_declaration(error)
         return function
     Enqueuer(queue, Arguments(name, signature, queue.has_keys), {}).attach(function)
     Observer(queue, function).attach()

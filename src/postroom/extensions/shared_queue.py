@@ -11,9 +11,9 @@ from typing import Any, Final
 from msgspec import structs
 
 from postroom.base.wire import headers as h
-from postroom.core.queues.assign import Assignment, AssignQueue, Options, assignment_of
-from postroom.core.queues.declaring import here, name_after
-from postroom.core.queues.queue import Queue, QueueOptions, only_named
+from postroom.core.queues.assign import Assignment, AssignQueue
+from postroom.core.queues.declaring import name_after
+from postroom.core.queues.queue import Queue, QueueOptions
 from postroom.core.runtime.attempt import current_attempt
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
@@ -22,7 +22,6 @@ _OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
 """The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
-_DEFAULTS: Final = Options()
 
 
 def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]) -> Queue[Any]:
@@ -31,7 +30,7 @@ def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mappi
     _check_options(queue, name, options)
     own = queue.for_job(name, payload, {option: options[option] for option in _OF_THE_JOB if option in options})
     of_worker = {option: value for option, value in options.items() if option not in _OF_THE_JOB}
-    job = assignment_of(AssignQueue(own, **of_worker), worker, here())
+    job = AssignQueue(own, **of_worker).assignment_for(worker)
     assignments = current().registry.assignments
     others = _other_jobs(assignments.get(queue.name), job)
     assignments[queue.name] = _combined(queue, {**others, name: job})
@@ -48,16 +47,15 @@ def _queue(shared: object, job: str) -> Queue[Any]:
 
 
 def _named(name: str) -> Queue[Any]:
-    """Returns the queue of this name, and declares it if it is new. A ``Queue`` of another module is refused, because
-    a process that imports only the job would publish without its options."""
-    registry, place = current().registry, here()
+    """Returns the queue of this name, and declares it if it is new. Raises DeclarationError."""
+    registry = current().registry
     queue: Queue[Any] | None = registry.queues.get(name)
     if queue is None:
         queue = Queue(name)
         queue.is_implied = True
     has_own_worker = name in registry.assignments and not queue.is_shared  # which ``_other_jobs`` refuses
-    if not queue.is_implied and not has_own_worker and queue.place.file != place.file:
-        raise only_named(name, queue.place, place)
+    if not has_own_worker:
+        queue.check_named_by_job()
     return queue
 
 
@@ -104,15 +102,17 @@ def _other_jobs(known: Assignment | None, job: Assignment) -> dict[str, Assignme
 
 
 def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
+    first = next(iter(jobs.values()))
     each = [job.options for job in jobs.values()]
     timeouts = [its.timeout for its in each if its.timeout is not None]
-    options = Options(
-        **{option: _common(queue, option, jobs) for option in Options.__struct_fields__ if option not in _PER_EVENT},
+    of_executors = [field for field in structs.fields(first.options) if field.name not in _PER_EVENT]
+    options = structs.replace(
+        first.options,
+        **{field.name: _common(queue, field.name, field.default, jobs) for field in of_executors},
         timeout=max(timeouts) if len(timeouts) == len(each) else None,
         once=any(its.once for its in each),
         keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
     )
-    first = next(iter(jobs.values()))
     extensions = tuple(dict.fromkeys(name for job in jobs.values() for name in job.extensions))
     worker = _dispatcher(partial(_select, jobs, options.timeout), first)
     return structs.replace(
@@ -120,9 +120,8 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     )
 
 
-def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
+def _common(queue: Queue[Any], option: str, default: object, jobs: dict[str, Assignment]) -> Any:
     """Returns the value that jobs have given to an option of the executors. Raises DeclarationError for several."""
-    default = getattr(_DEFAULTS, option)
     # A job that runs once without ``using`` has chosen the default database.
     given = [
         (name, value)

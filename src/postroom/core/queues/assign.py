@@ -17,7 +17,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from . import class_attributes
-from .declaring import SourceLine, declares, expect, here, refuse
+from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .queue import Queue
 from .retry_rule import RetryRule, check_rules
 from .schedule_times import Missed, Schedule, Tick, schedule_of
@@ -158,16 +158,47 @@ class AssignQueue(_OtherOptions, frozen=True):
             # Mostly the worker itself, under an ``@assign_queue`` without parentheses.
             name = getattr(self.queue, "__qualname__", repr(self.queue))
             why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
-            refuse(DeclarationError(f"{why}with a Queue or the name of one"), here())
+            refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
 
     def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
-        place = here()
         if isinstance(self.queue, Queue | str):
             try:
-                _add(assignment_of(self, target, place, extensions, companions))
+                _add(self.assignment_for(target, extensions, companions))
             except DeclarationError as error:
-                refuse(error, place)
+                refuse_declaration(error)
         return target
+
+    def assignment_for(
+        self, target: Any, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()
+    ) -> Assignment:
+        """Validates this declaration for a worker, without registering it. Raises DeclarationError."""
+        kind = _kind(target)
+        queue = _queue_for(self.queue, target)
+        _check(queue.name, kind, self)
+        rules = {} if self.retry_rules is None else self.retry_rules
+        check_rules(queue.name, rules)
+        if queue.order is not None and kind.is_batch:
+            raise DeclarationError(
+                f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
+                "use a Worker, or a function"
+            )
+        if queue.throttle is not None and kind.is_batch:
+            raise DeclarationError(
+                f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, "
+                "or a function"
+            )
+        if queue.unique and self.once:
+            raise DeclarationError(
+                f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
+                "could have replaced another that must run. Use one of the two"
+            )
+        options = Options(**{name: getattr(self, name) for name in Options.__struct_fields__})
+        schedule = None if self.every is None else _schedule(queue, self.every, self.missed)
+        if options.once:
+            extensions += ("once",)
+        if options.keep_results is not None:
+            extensions += ("results",)
+        return Assignment(queue, target, kind, options, rules, here(), schedule, extensions, companions)
 
 
 class AssignWorker(AssignQueue, frozen=True):
@@ -191,7 +222,7 @@ class AssignWorker(AssignQueue, frozen=True):
                 return self._register(target)
             _queue_for(self.queue, target)  # publishers may still use it
         except DeclarationError as error:
-            refuse(error, here())
+            refuse_declaration(error)
         return target
 
 
@@ -212,43 +243,6 @@ def _with_class_attributes(declare: W) -> W:
 
 
 assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
-
-
-def assignment_of(
-    given: AssignQueue,
-    target: Any,
-    place: SourceLine,
-    extensions: tuple[str, ...] = (),
-    companions: tuple[str, ...] = (),
-) -> Assignment:
-    """Validates a declaration, without registering it. Raises DeclarationError."""
-    kind = _kind(target)
-    queue = _queue_for(given.queue, target)
-    _check(queue.name, kind, given)
-    rules = {} if given.retry_rules is None else given.retry_rules
-    check_rules(queue.name, rules)
-    if queue.order is not None and kind.is_batch:
-        raise DeclarationError(
-            f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
-            "use a Worker, or a function"
-        )
-    if queue.throttle is not None and kind.is_batch:
-        raise DeclarationError(
-            f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, or a "
-            "function"
-        )
-    if queue.unique and given.once:
-        raise DeclarationError(
-            f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
-            "could have replaced another that must run. Use one of the two"
-        )
-    options = Options(**{name: getattr(given, name) for name in Options.__struct_fields__})
-    schedule = None if given.every is None else _schedule(queue, given.every, given.missed)
-    if options.once:
-        extensions += ("once",)
-    if options.keep_results is not None:
-        extensions += ("results",)
-    return Assignment(queue, target, kind, options, rules, place, schedule, extensions, companions)
 
 
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:

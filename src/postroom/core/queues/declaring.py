@@ -82,7 +82,7 @@ def declares(what: str) -> Callable[[F], F]:
             for option in options.keys() - own:
                 if hint := _hint(what, option, options[option]):
                     del options[option]
-                    refuse(DeclarationError(f"{what} has no option {option}{hint}"), here())
+                    refuse_declaration(DeclarationError(f"{what} has no option {option}{hint}"))
             return declare(*given, **options)
 
         return cast(F, declaring)
@@ -112,14 +112,9 @@ def name_after(worker: Any, function: Callable[..., Any]) -> None:
         setattr(worker, attribute, getattr(function, attribute))
 
 
-def refuse(error: DeclarationError, place: SourceLine) -> None:
-    """Raises the error, or stores it if this process collects wrong declarations."""
+def refuse_declaration(error: DeclarationError) -> None:
+    """Raises the error. If this process collects wrong declarations, stores it with the application's line."""
     errors = current().registry.errors
     if errors is None:
         raise error
-    errors.append((error, place))
-
-
-def raise_collected() -> None:
-    for error, _ in current().registry.errors or ():
-        raise error
+    errors.append((error, here()))

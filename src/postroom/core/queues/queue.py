@@ -25,7 +25,7 @@ from postroom.base.wire.message import MAX_BODY_BYTES
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
-from .declaring import SourceLine, declares, expect, here, refuse
+from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
@@ -169,13 +169,13 @@ class Queue(Generic[P]):
             known = declared.get(name)
             if known is not None and known.place.conflicts_with(self.place):
                 if known.is_implied:
-                    raise only_named(name, self.place, known.place)
+                    raise _only_named(name, self.place, known.place)
                 raise DeclarationError(
                     f"queue {name!r} is declared twice, at {known.place} and at {self.place}; "
                     "import the one Queue, or give the other queue or job another name"
                 )
         except DeclarationError as error:
-            refuse(error, self.place)
+            refuse_declaration(error)
         else:
             declared[name] = self
 
@@ -190,6 +190,13 @@ class Queue(Generic[P]):
         for key in filter(None, (self.order, self.counted_by)):
             key.check(payload)
         return own
+
+    def check_named_by_job(self) -> None:
+        """Raises DeclarationError if the job that is being declared, and gives only this queue's name, is in another
+        file. A process that imports only the job would publish without the queue's options."""
+        job = here()
+        if not self.is_implied and self.place.file != job.file:
+            raise _only_named(self.name, self.place, job)
 
     if not TYPE_CHECKING:  # RQ's methods. ``__getattr__`` would slow down the attributes that every publish reads.
 
@@ -266,7 +273,7 @@ QueueLike = Queue[Any] | HasQueue | str
 """What names a queue in a call."""
 
 
-def only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationError:
+def _only_named(name: str, queue: SourceLine, job: SourceLine) -> DeclarationError:
     """Returns the error for a job that gives the name of a ``Queue`` which may not be declared when the job is."""
     variable = re.sub(r"^(?=\d)|\W", "_", name)
     return DeclarationError(

@@ -33,6 +33,11 @@ class Registry:
         """Stores wrong declarations in ``errors`` from now on."""
         self.errors = []
 
+    def raise_collected(self) -> None:
+        """Raises the first of the wrong declarations in ``errors``, if there is one."""
+        for error, _ in self.errors or ():
+            raise error
+
     def import_workers(self) -> None:
         """Imports the application's workers, unless that has succeeded before. Another thread waits until the import
         has finished, and a call from the import itself returns at once."""
