@@ -11,9 +11,9 @@ from django.apps import apps
 from django.conf import settings
 from django.urls import get_resolver
 
+from postroom.base.system.libraries import is_library
 from postroom.core.queues import registry
 from postroom.core.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
-from postroom.core.queues.project import is_library, of_workers
 from postroom.core.runtime.runtime import current
 
 
@@ -116,4 +116,4 @@ def _own(sources: Sources, name: str) -> Module | None:
     if module is None or top == "postroom":
         return None
     is_own = not is_library(module.file) or top == str(settings.SETTINGS_MODULE).partition(".")[0]
-    return module if is_own or top in of_workers() else None
+    return module if is_own or top in current().registry.worker_packages() else None

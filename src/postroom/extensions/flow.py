@@ -11,12 +11,13 @@ from postroom.base.system.annotations import signature, type_hint
 from postroom.core.queues import registry
 from postroom.core.queues.assign import AssignQueue, assign_queue
 from postroom.core.queues.declaring import declares, name_after, refuse_declaration
-from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
+from postroom.core.queues.queue import Queue
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 
 from .enqueuer import Enqueuer, PublishOptions, hint_for_call
+from .flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from .flows import signals, steps
 from .flows.calling import call_in_thread
 from .flows.definition import Definition

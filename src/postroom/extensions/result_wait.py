@@ -14,12 +14,13 @@ from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.core.publish.uncommitted import uncommitted
 from postroom.core.queues import registry
-from postroom.core.queues.queue import STEPS_SUFFIX, Queue
+from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 
 from .event_status import EventStatus, known_status
+from .flow_queues import STEPS_SUFFIX
 from .flows.signals import has_flow
 from .flows.values import ValueType
 from .results import outcomes

@@ -19,7 +19,7 @@ from postroom.errors import DeclarationError
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .queue import Queue
-from .retry_rule import RetryRule, check_rules
+from .retry_rule import RetryRule
 from .schedule_times import Missed, Schedule, Tick, schedule_of
 from .worker import BatchWorker, Worker
 
@@ -176,7 +176,7 @@ class AssignQueue(_OtherOptions, frozen=True):
         queue = _queue_for(self.queue, target)
         _check(queue.name, kind, self)
         rules = {} if self.retry_rules is None else self.retry_rules
-        check_rules(queue.name, rules)
+        _check_rules(queue.name, rules)
         if queue.order is not None and kind.is_batch:
             raise DeclarationError(
                 f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
@@ -411,3 +411,27 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
     if options.using is not None and not options.once:
         raise DeclarationError(f"queue {name!r}: using={options.using!r} says where once=True records; give both")
+
+
+def _check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None:
+    """Raises DeclarationError if a worker's ``retry_rules`` are invalid."""
+    if not isinstance(rules, Mapping):
+        raise DeclarationError(
+            f"queue {queue!r}: retry_rules is {rules!r}; write {{ValueError: RetryRule(max_attempts=1)}}"
+        )
+    for kind, rule in rules.items():
+        if not (isinstance(kind, type) and issubclass(kind, Exception)) or not isinstance(rule, RetryRule):
+            raise DeclarationError(
+                f"queue {queue!r}: retry_rules has {kind!r}: {rule!r}; "
+                "write {ValueError: RetryRule(max_attempts=1)}"
+            )
+        if rule.drop and (rule.max_attempts, rule.backoff) != (None, None):
+            raise DeclarationError(
+                f"queue {queue!r}: an event is dropped after {kind.__name__}, so leave out max_attempts and backoff"
+            )
+        expect(queue, f"max_attempts after {kind.__name__}", rule.max_attempts, int | None, "a whole number", least=1)
+        expect(queue, f"backoff after {kind.__name__}", rule.backoff, int | float | None, "seconds, such as 5")
+        if rule.backoff is not None and not 0 <= rule.backoff <= 86_400:
+            raise DeclarationError(
+                f"queue {queue!r}: backoff after {kind.__name__} is {rule.backoff}; give 0 to 86400 seconds"
+            )

@@ -4,36 +4,18 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.letter import Letter as Letter
+from postroom.base.wire.letter import letter as letter
 from postroom.base.wire.message import Headers, Message
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from .generators import is_a, name_of
-
-
-class _Named(Struct, frozen=True, kw_only=True):
-    """Keeps ``name`` optional, and out of the positional arguments of the classes below."""
-
-    name: str = ""
-
-
-class Letter(_Named, frozen=True):
-    """Why and when an event became a dead letter. Times are in seconds since the epoch. Unknown values are 0, None or
-    empty, because the broker and other programs can create dead letters too."""
-
-    id: str
-    died: float | None
-    attempts: int
-    crashes: int
-    reason: str
-    host: str
-    published: float
-    first_failed: float | None
 
 
 class DeadLetter(Letter, frozen=True):
@@ -57,21 +39,6 @@ class DeadLetter(Letter, frozen=True):
             return parse(self.body)
         except BadBody:
             return self.body
-
-
-def letter(message: Message, headers: Headers) -> Letter:
-    """Returns the details of a burial, read from the headers of the dead letter."""
-    return Letter(
-        message.id,
-        h.moment(headers, h.DIED),
-        h.number(headers, h.ATTEMPTS),
-        h.number(headers, h.CRASHES),
-        h.text(headers, h.REASON),
-        h.text(headers, h.HOST),
-        message.published,
-        h.moment(headers, h.FIRST_FAILED),
-        name=h.name_of(headers),
-    )
 
 
 OnBuried = Callable[[DeadLetter], Awaitable[None] | None]

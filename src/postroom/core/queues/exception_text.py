@@ -6,12 +6,13 @@ import traceback as tracebacks
 from collections.abc import Callable
 from typing import Final
 
-from postroom.base.wire.headers import without_middle
+from postroom.base.wire import headers
 
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
 
-_OURS: Final = os.path.normpath(f"{__file__}/../../..")
+_OURS: Final = os.path.normpath(f"{headers.__file__}/../../..")
+"""The folder of the package ``postroom``."""
 _AROUND_WORKERS: Final = tuple(
     f"{_OURS}/{part}" for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")
 )
@@ -68,4 +69,4 @@ def _traceback(error: BaseException, limit: int | None, left_out: Callable[[str]
 
 def _cut(text: str, limit: int) -> str:
     """Truncates a text in the middle, and escapes characters that UTF-8 cannot encode."""
-    return without_middle(text, limit).encode("utf-8", "backslashreplace").decode()
+    return headers.without_middle(text, limit).encode("utf-8", "backslashreplace").decode()

@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Final
 
-from .project import is_library
+from postroom.base.system.libraries import is_library
 
 WORKERS: Final = frozenset({"job", "flow", "assign_queue"})
 DECLARATIONS: Final = WORKERS | {"lifespan", "on_buried", "around_consume", "around_publish"}

@@ -1,16 +1,14 @@
 """Identifies the application by its packages, to detect two projects that use the same queues by mistake."""
 
-import os
 import sys
-from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from . import registry
+from postroom.base.system.libraries import is_library
+from postroom.core.runtime.runtime import current
 
 MAX_PACKAGES: Final = 100
 _IN_EVERY_PROJECT: Final = {"postroom", "__main__", "sitecustomize", "usercustomize"}
-_LIBRARY: Final = str(Path(os.__file__).parent)
 
 
 def packages() -> list[str]:
@@ -21,19 +19,16 @@ def packages() -> list[str]:
     share none.
     """
     own = {name for name, module in sys.modules.copy().items() if "." not in name and _is_own(module)}
-    names = sorted((of_workers() | own) - _IN_EVERY_PROJECT)
+    names = sorted((current().registry.worker_packages() | own) - _IN_EVERY_PROJECT)
     return names if len(names) <= MAX_PACKAGES else []
 
 
-def is_own(package: str) -> bool:
+def is_own_package(package: str) -> bool:
     """Returns whether this top-level package or module is imported, and belongs to the application."""
     module = sys.modules.get(package)
-    return package not in _IN_EVERY_PROJECT and module is not None and (package in of_workers() or _is_own(module))
-
-
-def of_workers() -> set[str]:
-    """Returns the top-level packages that declare workers."""
-    return {assignment.target.__module__.partition(".")[0] for assignment in registry.assignments().values()}
+    if module is None or package in _IN_EVERY_PROJECT:
+        return False
+    return package in current().registry.worker_packages() or _is_own(module)
 
 
 def _is_own(module: ModuleType) -> bool:
@@ -41,6 +36,9 @@ def _is_own(module: ModuleType) -> bool:
     return bool(place) and not is_library(place)
 
 
-def is_library(path: str) -> bool:
-    """Returns whether this file or folder belongs to Python or to an installed library."""
-    return path.startswith(_LIBRARY) or "-packages" in path  # site-packages, dist-packages
+# Former names, which other modules still use.
+is_own = is_own_package
+
+
+def of_workers() -> set[str]:
+    return current().registry.worker_packages()

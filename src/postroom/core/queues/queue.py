@@ -30,11 +30,6 @@ from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
 
-STEPS_SUFFIX: Final = ".steps"
-"""Appended to the name of a flow's queue to name the queue of its parallel steps."""
-SIGNALS_SUFFIX: Final = ".signals"
-"""Appended to the name of a flow's queue to name the queue of its notifications, timeouts and cancellations."""
-
 MAX_KEY_BYTES: Final = 255
 """Bytes in UTF-8. A longer key is replaced by its hash."""
 
@@ -378,3 +373,8 @@ def bounded_key(text: str) -> str:
     import hashlib  # seldom needed
 
     return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
+
+
+# Former names, which other modules still use.
+STEPS_SUFFIX: Final = ".steps"
+SIGNALS_SUFFIX: Final = ".signals"

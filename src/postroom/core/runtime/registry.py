@@ -52,6 +52,10 @@ class Registry:
                 finally:
                     self._importing = False
 
+    def worker_packages(self) -> set[str]:
+        """Returns the top-level packages that declare workers."""
+        return {each.target.__module__.partition(".")[0] for each in list(self.assignments.values())}
+
     def copy(self) -> "Registry":
         """Returns an independent registry with the same declarations."""
         other = copy.copy(self)

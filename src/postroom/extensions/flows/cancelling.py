@@ -9,10 +9,10 @@ from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
 from postroom.core.publish.publish import send
-from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.core.runtime.extension import CancelRequest
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, SettingsError
+from postroom.extensions.flow_queues import SIGNALS_SUFFIX
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from postroom.base.system.annotations import signature, type_hint
-from postroom.core.queues import project
+from postroom.core.queues.project import is_own_package
 from postroom.core.queues.signals import NeedsNewerCode
 from postroom.errors import DeclarationError, PostroomError
 
@@ -110,7 +110,7 @@ def function_at(path: str) -> Callable[..., Any]:
 
 
 def _is_own(path: str) -> bool:
-    return bool(path) and project.is_own(path.partition(":")[0].partition(".")[0])
+    return bool(path) and is_own_package(path.partition(":")[0].partition(".")[0])
 
 
 def _found(path: str) -> Any:

@@ -12,10 +12,11 @@ from postroom.brokers.questions import Cancelling
 from postroom.core.publish.at_call import joins_at_call
 from postroom.core.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
 from postroom.core.queues import registry
-from postroom.core.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.core.queues.queue import QueueLike
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
+from postroom.extensions.flow_queues import SIGNALS_SUFFIX
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .functions import as_json

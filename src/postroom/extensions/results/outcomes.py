@@ -14,11 +14,11 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
 from postroom.core.queues import registry
-from postroom.core.queues.queue import STEPS_SUFFIX
 from postroom.core.queues.signals import Bury
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
 from postroom.core.runtime.runtime import broker, current
+from postroom.extensions.flow_queues import STEPS_SUFFIX
 
 from .discarded import note_discarded
 from .results import Row, results, results_beside

@@ -1,0 +1,41 @@
+"""What the headers of a dead letter say about its burial."""
+
+from msgspec import Struct
+
+from . import headers as h
+from .message import Headers, Message
+
+
+class _Named(Struct, frozen=True, kw_only=True):
+    """Keeps ``name`` optional, and out of the positional arguments of the subclasses."""
+
+    name: str = ""
+
+
+class Letter(_Named, frozen=True):
+    """Why and when an event became a dead letter. Times are in seconds since the epoch. Unknown values are 0, None or
+    empty, because the broker and other programs can create dead letters too."""
+
+    id: str
+    died: float | None
+    attempts: int
+    crashes: int
+    reason: str
+    host: str
+    published: float
+    first_failed: float | None
+
+
+def letter(message: Message, headers: Headers) -> Letter:
+    """Returns the details of a burial, read from the headers of the dead letter."""
+    return Letter(
+        message.id,
+        h.moment(headers, h.DIED),
+        h.number(headers, h.ATTEMPTS),
+        h.number(headers, h.CRASHES),
+        h.text(headers, h.REASON),
+        h.text(headers, h.HOST),
+        message.published,
+        h.moment(headers, h.FIRST_FAILED),
+        name=h.name_of(headers),
+    )
