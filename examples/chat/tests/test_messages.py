@@ -4,7 +4,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from postroom import queue_json_publish
-from postroom.core.publish.cancel import apublish_cancellation
+from postroom.live.from_browsers import apublish_cancellation
 from postroom.live.token import check
 from teams.models import Channel, Message, Team
 from teams.queues import Written, message_sender

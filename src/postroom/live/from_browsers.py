@@ -2,13 +2,15 @@
 
 import logging
 import re
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from postroom.core.publish.cancel import apublish_cancellation
-from postroom.core.publish.publish import aqueue_json_publish
+from postroom.base.wire import headers as h
+from postroom.core.publish.publish import aqueue_json_publish, asend_messages, new_message
+from postroom.core.queues import registry
+from postroom.core.queues.queue import QueueLike
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 
 from .token import Claims
@@ -72,3 +74,10 @@ async def publish(claims: Claims, data: str | bytes) -> None:
     except PostroomError as error:
         log.error("an event of user %s for queue %s is refused: %s", user, event.queue, error)
         raise Refused(500, "this event cannot be published") from None
+
+
+async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
+    """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
+    requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
+    declared = registry.queue(queue)
+    await asend_messages(declared.name, [new_message(declared, payload, event_id, headers={h.CANCELS: True})])

@@ -9,7 +9,7 @@ from typing import Any, Final
 from postroom.base.system.threads import start
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Headers
-from postroom.core.publish.publish import send
+from postroom.core.publish.publish import send_messages
 from postroom.core.queues.dead_letter import on_buried
 from postroom.core.queues.middleware import around_consume
 from postroom.core.queues.signals import Drop
@@ -79,4 +79,4 @@ def _send(events: Iterable[tuple[str, str]], state: str, reason: str, outbox: bo
         message_of({OUTCOME: {"id": event_id, "state": state, "reason": reason}}, own_audience(user))
         for event_id, user in events
     ]
-    send(EVENTS, messages, 0, outbox, None, None)
+    send_messages(EVENTS, messages, outbox=outbox)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 from postroom.core.publish.at_call import joins_at_call
-from postroom.core.publish.publish import asend, refuse_async, refuse_on_a_loop, send
+from postroom.core.publish.publish import asend_messages, refuse_async, refuse_on_a_loop, send_messages
 from postroom.errors import PostroomError, WrongPayload
 
 EVENTS: Final = "live.stream"
@@ -50,7 +50,7 @@ def send_event(
     ``outbox``, ``using`` and ``connection``, and what is raised."""
     refuse_async("send_event", "asend_event", connection)
     message = message_of(event, to, key, event_id)
-    send(EVENTS, [message], 0, outbox, using, connection)
+    send_messages(EVENTS, [message], 0, outbox, using, connection)
     return message.id
 
 
@@ -66,7 +66,7 @@ async def asend_event(
 ) -> str:
     """Sends an event like ``send_event``, with the connections of ``aqueue_json_publish``."""
     message = message_of(event, to, key, event_id)
-    await asend(EVENTS, [message], 0, outbox, connection)
+    await asend_messages(EVENTS, [message], 0, outbox, connection)
     return message.id
 
 
@@ -81,13 +81,13 @@ def revoke(user: object, *, outbox: bool = True, using: str | None = None, conne
     if connection is None:
         refuse_on_a_loop("revoke", "asyncio.to_thread(revoke, …)")
     body = _codec(str).encode(REVOKED, str(getattr(user, "pk", user)))
-    send(REVOKED, [Message(new_id(), body, {}, time.time())], 0, outbox, using, connection)
+    send_messages(REVOKED, [Message(new_id(), body, {}, time.time())], 0, outbox, using, connection)
 
 
 def revoke_session(user: object, session: str) -> None:
     """Revokes, as ``revoke`` does, only the tokens that were issued for this session."""
     body = _codec(list).encode(REVOKED, [str(user), session])
-    send(REVOKED, [Message(new_id(), body, {}, time.time())], 0, True, None, None)
+    send_messages(REVOKED, [Message(new_id(), body, {}, time.time())])
 
 
 def message_of(event: Any, to: str | Iterable[str], key: str | None = None, event_id: str | None = None) -> Message:

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from postroom.base.wire import headers
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
@@ -12,7 +11,7 @@ from postroom.core.runtime.extension import CancelRequest, Extension
 from postroom.core.runtime.runtime import broker, current
 
 from .at_call import joins_at_call
-from .publish import asend, headers_of, in_thread, message_of, refuse_async
+from .publish import in_thread, refuse_async
 
 
 def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, connection: Any = None) -> bool | None:
@@ -63,11 +62,3 @@ def _cancel(request: CancelRequest) -> bool | None:
         join(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
         return None
     return (current().database or broker()).cancel(queue, event_id, running)
-
-
-async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
-    """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
-    requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
-    declared = registry.queue(queue)
-    message = message_of(declared, payload, event_id, {**headers_of(declared, None), headers.CANCELS: True})
-    await asend(declared.name, [message], 0, True, None)

@@ -18,7 +18,7 @@ from postroom.core.runtime.attempt import running
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.extensions import entered
 from postroom.core.runtime.runtime import current
-from postroom.errors import PostroomError, PublishUnknown, WrongPayload
+from postroom.errors import PostroomError, PublishUnknown
 
 from .at_call import joins_at_call
 
@@ -82,7 +82,7 @@ def queue_json_publish(
     declared = registry.queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
-    send(declared.name, [message], seconds_of(declared, delay, at), outbox, using, connection)
+    send_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, using, connection)
     return message.id
 
 
@@ -111,7 +111,7 @@ async def aqueue_json_publish(
     declared = registry.queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
-    await asend(declared.name, [message], seconds_of(declared, delay, at), outbox, connection)
+    await asend_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, connection)
     return message.id
 
 
@@ -140,9 +140,9 @@ def queue_json_publish_many(
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
     declared = registry.queue(queue)
     common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
-    seconds = seconds_of(declared, delay, at)
+    seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
-    send(declared.name, messages, seconds, outbox, using, connection)
+    send_messages(declared.name, messages, seconds, outbox, using, connection)
     return [message.id for message in messages]
 
 
@@ -165,18 +165,33 @@ async def aqueue_json_publish_many(
     """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
     declared = registry.queue(queue)
     common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
-    seconds = seconds_of(declared, delay, at)
+    seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
-    await asend(declared.name, messages, seconds, outbox, connection)
+    await asend_messages(declared.name, messages, seconds, outbox, connection)
     return [message.id for message in messages]
 
 
 # Validation
 
 
+def new_message(
+    queue: Queue[Any],
+    payload: Any,
+    event_id: str,
+    *,
+    urgent: bool = False,
+    name: str | None = None,
+    headers: Headers | None = None,
+) -> Message:
+    """Returns the message that ``queue_json_publish`` would send with these options, and raises as that does.
+    ``headers`` are not validated, so they may be Postroom's own."""
+    own = headers_of(queue, None, urgent=urgent, event_name=name)
+    return message_of(queue, payload, event_id, headers | own if headers else own)
+
+
 def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: Headers) -> Message:
     """Returns the message for a new event. Raises WrongPayload, and PostroomError for an invalid id."""
-    body = body_of(queue, payload)
+    body = queue.encode(payload)
     if event_id is None:
         event_id = new_id()
     else:
@@ -189,7 +204,7 @@ def message_of(queue: Queue[Any], payload: Any, event_id: str | None, headers: H
 def _messages_of(queue: Queue[Any], payloads: Iterable[Any], common: Headers) -> list[Message]:
     if not isinstance(payloads, Iterable):
         raise PostroomError(f"payloads {payloads!r:.80} for queue {queue.name!r}: give a list of them")
-    bodies = [body_of(queue, payload) for payload in payloads]
+    bodies = [queue.encode(payload) for payload in payloads]
     now, common = time.time(), _with_parent(queue, None, common)
     ids = new_ids(len(bodies))
     if job := _job_of(queue, common):
@@ -228,17 +243,6 @@ def with_key(queue: Queue[Any], body: bytes, headers: Headers) -> Headers:
         if queue.unique and queue.counted_by is not None:
             headers[h.UNIQUE_BY] = queue.counted_by.name
     return headers
-
-
-def body_of(queue: Queue[Any], payload: Any) -> bytes:
-    """Encodes the payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
-    body = queue.codec.encode(queue.name, payload)
-    if len(body) > queue.max_bytes:
-        raise WrongPayload(
-            f"the payload for queue {queue.name!r} is {len(body)} bytes as JSON, its max_bytes is {queue.max_bytes}; "
-            "publish a reference to what is large"
-        )
-    return body
 
 
 def headers_of(
@@ -312,7 +316,7 @@ def _time_limits(
     return limits
 
 
-def seconds_of(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:
+def delay_in_seconds(queue: Queue[Any], delay: float | timedelta, at: datetime | None = None) -> float:
     """Returns the seconds until an event is due. Raises PostroomError if ``delay`` or ``at`` is not allowed."""
     if at is None and delay == 0:
         return 0.0
@@ -377,12 +381,14 @@ def refuse_async(name: str, twin: str, connection: Any) -> None:
 # Sending
 
 
-async def asend(queue: str, messages: Sequence[Message], delay: float, outbox: bool, connection: Any) -> None:
-    """Calls ``send`` from async code."""
+async def asend_messages(
+    queue: str, messages: Sequence[Message], delay: float = 0.0, outbox: bool = True, connection: Any = None
+) -> None:
+    """Calls ``send_messages`` from async code."""
     if connection is None and outbox and (database := current().database) is not None:
         await database.apublish(queue, messages, delay)
     else:
-        await in_thread(partial(send, queue, messages, delay, outbox, None), connection, outbox)
+        await in_thread(partial(send_messages, queue, messages, delay, outbox, None), connection, outbox)
 
 
 async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = True) -> T:
@@ -398,14 +404,19 @@ async def in_thread(act: Callable[[Any], T], connection: Any, outbox: bool = Tru
     return await asyncio.to_thread(database.for_thread(call) if outbox and database is not None else call)
 
 
-def send(
-    queue: str, messages: Sequence[Message], delay: float, outbox: bool, using: str | None, connection: Any
+def send_messages(
+    queue: str,
+    messages: Sequence[Message],
+    delay: float = 0.0,
+    outbox: bool = True,
+    using: str | None = None,
+    connection: Any = None,
 ) -> None:
     """Sends the messages through the transaction of ``connection`` or of the application's database, or else at
     once."""
     if serving() and connection is None:
         # A destructor calls this, and garbage was collected on the thread that publishes: it cannot wait for itself.
-        start(lambda: send(queue, messages, delay, outbox, using, None), "postroom-destructor")
+        start(lambda: send_messages(queue, messages, delay, outbox, using, None), "postroom-destructor")
         raise PublishUnknown(
             f"{len(messages)} events for queue {queue!r} are on their way, but a destructor on Postroom's own thread "
             "cannot wait until they are published: publish outside __del__ and weakref callbacks",
@@ -463,3 +474,7 @@ def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]
         for message in messages:
             check_headers(queue, message.headers)
         send()
+
+
+# Former names, which other modules still use.
+send, seconds_of = send_messages, delay_in_seconds

@@ -174,6 +174,16 @@ class Queue(Generic[P]):
         else:
             declared[name] = self
 
+    def encode(self, payload: Any) -> bytes:
+        """Encodes a payload as JSON. Raises WrongPayload if it has the wrong type or exceeds ``max_bytes``."""
+        body = self.codec.encode(self.name, payload)
+        if len(body) > self.max_bytes:
+            raise WrongPayload(
+                f"the payload for queue {self.name!r} is {len(body)} bytes as JSON, its max_bytes is "
+                f"{self.max_bytes}; publish a reference to what is large"
+            )
+        return body
+
     def for_job(self, job: str, payload: Any, options: Mapping[str, Any]) -> "Queue[Any]":
         """Returns this queue as one of the jobs that share it sees it: with that job's payload type, retries and
         version. The result is not registered. Raises DeclarationError."""

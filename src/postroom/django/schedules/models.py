@@ -6,7 +6,7 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
-from postroom.core.publish.publish import body_of, queue_json_publish
+from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues import registry
 from postroom.core.queues.schedule_doubts import Doubt, doubt
 from postroom.core.queues.schedule_times import Schedule as Times
@@ -99,7 +99,7 @@ class Schedule(models.Model):
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
         queue = registry.queue(self.queue)
-        body = body_of(queue, self.payload)
+        body = queue.encode(self.payload)
         if queue.name in payload_checks:
             payload_checks[queue.name](queue.codec.decode(body))
 

@@ -8,7 +8,7 @@ from typing import Final
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.brokers.base import Broker
-from postroom.core.publish.publish import send
+from postroom.core.publish.publish import send_messages
 from postroom.core.runtime.extension import CancelRequest
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, SettingsError
@@ -40,7 +40,7 @@ def cancel_event(request: CancelRequest, proceed: Callable[[], bool | None]) -> 
     answer = proceed()
     if _may_have_flow(queue, event_id, TRANSACTION_TIMEOUT):
         signal = message_for(Cancellation(event_id, request.running, repeat=True))
-        send(queue + SIGNALS_SUFFIX, [signal], 0.0, True, None, request.connection)
+        send_messages(queue + SIGNALS_SUFFIX, [signal], connection=request.connection)
     return answer
 
 

@@ -17,7 +17,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import WrongReply
-from postroom.core.publish.publish import MAX_DELAY, headers_of, message_of
+from postroom.core.publish.publish import MAX_DELAY, new_message
 from postroom.core.queues.signals import EventCancelled, Retry
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.runtime import current
@@ -467,7 +467,7 @@ class Execution:
     def restart(self, payload: Any) -> NoReturn:
         queue, event = self.definition.queue, self.journal.record.event
         assert event is not None
-        fresh = message_of(queue, payload, event.id, headers_of(queue, None))
+        fresh = new_message(queue, payload, event.id)
         headers = {name: value for name, value in event.headers.items() if name != h.VERSION} | fresh.headers
         self.journal.restart(Message(event.id, fresh.body, headers, event.published), self._taken)
 

@@ -18,7 +18,7 @@ from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.base import SweepAction
-from postroom.core.publish.publish import headers_of, message_of, publish_now
+from postroom.core.publish.publish import new_message, send_messages
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import Attempt
@@ -79,8 +79,8 @@ class Items(Struct):
     def events(self, attempt: Attempt) -> list[Message]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
         urgent = h.urgent(attempt.messages[0].headers) and self.queue.order is None
-        headers = attempt.events[0].headers | headers_of(self.queue, None, urgent=urgent)
-        return [message_of(self.queue, self._portable(each), "unpublished", dict(headers)) for each in self.payloads]
+        headers, payloads = attempt.events[0].headers, map(self._portable, self.payloads)
+        return [new_message(self.queue, each, "unpublished", urgent=urgent, headers=headers) for each in payloads]
 
     def _portable(self, payload: Any) -> Any:
         if not isinstance(payload, Call):
@@ -169,7 +169,7 @@ def publish(items: Items, events: list[Message], step: StepKey, missing: Sequenc
 
     def send() -> None:
         try:
-            publish_now(items.queue.name, left, 0.0)
+            send_messages(items.queue.name, left, outbox=False)
         except PublishError as error:
             unpublished = set(error.unpublished)
             left[:] = [event for event in left if event.id in unpublished]
