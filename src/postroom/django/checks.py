@@ -25,7 +25,7 @@ from postroom.core.queues.discovery import job_modules, load_celery, load_submod
 from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.events.outbox import read
 from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
@@ -91,7 +91,7 @@ def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessag
 
 
 def _undecodable() -> Iterator[CheckMessage]:
-    for queue in registry.queues():
+    for queue in map(registry.find_queue, sorted(runtime.current().registry.queues)):
         what = trouble(queue.payload)
         if what:
             yield Error(
@@ -144,7 +144,7 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
     """Reports malformed settings. ``postroom doctor`` checks whether valid ones work."""
     try:
         current = settings()
-        connect(current.broker)  # parses the URL, and opens no connection
+        new_broker(current.broker)  # parses the URL, and opens no connection
         if current.live_audiences is not None:
             audiences()
             queues()
@@ -287,7 +287,7 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     if check_settings():
         return []  # it reports the error itself
     current = settings()
-    broker = connect(current.broker)
+    broker = new_broker(current.broker)
     risks = [
         (id, finding.what, finding.mend)
         for id, finding in (

@@ -56,14 +56,14 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
     Raises UnknownQueue, BrokerError if the broker does not answer, and PostroomError on a running event loop."""
     refuse_on_a_loop("event_status", "aevent_status")
-    return _status(registry.queue(queue), event_id)
+    return _status(registry.find_queue(queue), event_id)
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """``event_status`` for async code."""
     import asyncio
 
-    return await asyncio.to_thread(_status, registry.queue(queue), event_id)
+    return await asyncio.to_thread(_status, registry.find_queue(queue), event_id)
 
 
 def _status(declared: Queue[Any], event_id: str) -> EventStatus:

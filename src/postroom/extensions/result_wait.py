@@ -135,7 +135,7 @@ class ResultWait:
     def _timed_out(self, status: EventStatus | None) -> ResultTimeout:
         """An id that ends in another job cannot be refused any earlier. The caller may have chosen it as the
         ``event_id`` of an event of this job, which may not have reached the queue yet."""
-        other, assignment = job_in_id(self._given_id), registry.assignment(self._queue)
+        other, assignment = job_in_id(self._given_id), registry.find_assignment(self._queue)
         if (
             status is None
             and self._job

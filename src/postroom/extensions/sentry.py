@@ -58,7 +58,7 @@ class Sentry(Extension):
                 return
             error = error.__cause__
         try:
-            declared = registry.queue(queue)
+            declared = registry.find_queue(queue)
             limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
             if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind is FailureKind.FAILED):

@@ -95,7 +95,7 @@ def token(
 
 def queue_names(queues: Iterable[Queue[Any] | str]) -> list[str]:
     """Returns the sorted names of these queues. Raises UnknownQueue."""
-    return sorted({registry.queue(each).name for each in queues})
+    return sorted({registry.find_queue(each).name for each in queues})
 
 
 def rights(user: str, audiences: Iterable[str], queues: list[str]) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from postroom.core.publish.publish import aqueue_json_publish
-from postroom.core.queues import registry
+from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
 
 QUEUE: Final = "presence"
@@ -28,7 +28,7 @@ async def report(users: Callable[[], Iterable[str]]) -> None:
 
     Those who stay connected are reported again every two minutes. So it does no lasting harm if the application loses
     a report."""
-    if all(queue.name != QUEUE for queue in registry.queues()):
+    if QUEUE not in current().registry.queues:
         return
     server = f"{socket.gethostname()[:60]}.{os.getpid()}.{secrets.token_hex(4)}"
     reported: dict[str, float] = {}  # when these users were last reported,

@@ -31,11 +31,11 @@ def cancel_event(queue: QueueLike, event_id: str, *, running: bool = False, conn
     the database is locked for too long.
     """
     refuse_async("cancel_event", "acancel_event", connection)
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     if not may_be_id(declared.name, event_id):
         return False
     request = CancelRequest(declared.name, id_for_job(declared.job, event_id), running, connection, declared.job)
-    assignment = registry.assignment(declared.name)
+    assignment = registry.find_assignment(declared.name)
     names = current().extensions.stateful + (() if assignment is None else assignment.extensions)
     cancel: Callable[[], bool | None] = partial(_cancel, request)
     for extension in reversed(current().extensions.select(Extension.cancel, names)):

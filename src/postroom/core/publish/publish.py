@@ -79,7 +79,7 @@ def queue_json_publish(
     if processor is not None and not callable(processor):
         raise TypeError(f"queue_json_publish takes its options by name, such as delay={processor!r:.80}")
     refuse_async("queue_json_publish", "aqueue_json_publish", connection)
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
     send_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, using, connection)
@@ -108,7 +108,7 @@ async def aqueue_json_publish(
     ``connection`` may also be SQLAlchemy's AsyncSession, async_scoped_session or AsyncConnection, or a connection of
     asyncpg or of async psycopg. Django has no transactions in async code, so there the event is published at once.
     """
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     its_headers = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     message = message_of(declared, payload, event_id, its_headers)
     await asend_messages(declared.name, [message], delay_in_seconds(declared, delay, at), outbox, connection)
@@ -138,7 +138,7 @@ def queue_json_publish_many(
     ``unpublished`` has the ids of the events that are not, or may not be, in the queue.
     """
     refuse_async("queue_json_publish_many", "aqueue_json_publish_many", connection)
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)
@@ -163,7 +163,7 @@ async def aqueue_json_publish_many(
     connection: Any = None,
 ) -> list[str]:
     """Publishes like ``queue_json_publish_many``, with the connections of ``aqueue_json_publish``."""
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     common = headers_of(declared, headers, expires, urgent, timeout, hard_timeout, name)
     seconds = delay_in_seconds(declared, delay, at)
     messages = _messages_of(declared, payloads, common)

@@ -124,7 +124,7 @@ _abandoned: "ServiceThread[Future[Reply]]" = ServiceThread("postroom-given-up", 
 def _request(
     queue: Queue[Any] | str, payload: Any, timeout: float, urgent: bool, headers: Mapping[str, Header] | None
 ) -> tuple[Queue[Any], Message]:
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_REQUEST_TIMEOUT:
         raise PostroomError(
             f"timeout {timeout!r} for a request of queue {declared.name!r}: give seconds, more than 0, up to a day"

@@ -9,7 +9,7 @@ from .assign import Assignment
 from .queue import Queue, QueueLike
 
 
-def queue(name: QueueLike) -> Queue[Any]:
+def find_queue(name: QueueLike) -> Queue[Any]:
     """Returns the queue of this name, or the queue that is given, or that of a job or a flow. For a job on a shared
     queue, which may be named too, the result publishes calls of that job. If the name is unknown, the application's
     workers are imported first, because they may declare it. Raises UnknownQueue, which names the closest match."""
@@ -33,7 +33,7 @@ def _of_shared_job(name: str) -> Queue[Any] | None:
     return found[0] if len(found) == 1 else None
 
 
-def assignment(queue: str) -> Assignment | None:
+def find_assignment(queue: str) -> Assignment | None:
     """Returns the worker of this queue. If none is known, the application's workers are imported first."""
     registry = current().registry
     if queue not in registry.assignments:
@@ -49,3 +49,7 @@ def queues() -> list[Queue[Any]]:
 def assignments() -> dict[str, Assignment]:
     """Returns the workers that are imported already, by the name of their queue."""
     return dict(sorted(current().registry.assignments.items()))
+
+
+# Former names, which other modules still use.
+queue, assignment = find_queue, find_assignment

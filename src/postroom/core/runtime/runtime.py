@@ -128,7 +128,7 @@ class Runtime:
             )
         settings = self.configuration.settings()
         self.configuration.check_broker()
-        created = connect(settings.broker, settings.secrets, settings.management)
+        created = new_broker(settings.broker, settings.secrets, settings.management)
         for extension in self.extensions.select(Extension.on_connect):
             extension.on_connect(settings, created)
         return created
@@ -162,7 +162,7 @@ def broker() -> Broker:
     return _current.broker_for(())[0]
 
 
-def connect(
+def new_broker(
     url: str,
     secrets: str | None = None,
     management: str | None = None,
@@ -247,3 +247,7 @@ def configure(
 
         base_dir = Path(sys._getframe(1).f_code.co_filename).resolve().parent
     _current.configuration.use(given, base_dir, "configure()")
+
+
+# Former names, which other modules still use.
+connect = new_broker

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any
 
-from postroom.core.runtime.runtime import override
+from postroom.core.runtime.runtime import current
 
 
 @contextmanager
@@ -17,4 +17,4 @@ def within(options: Mapping[str, Any]) -> Iterator[None]:
         try:
             yield
         finally:
-            override(app=None, broker=None)
+            current().configuration.override({"app": None, "broker": None})

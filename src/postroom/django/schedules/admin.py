@@ -7,7 +7,7 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
-from postroom.core.queues import registry
+from postroom.core.runtime.runtime import current
 from postroom.django.apps import import_workers
 from postroom.errors import PostroomError
 
@@ -18,9 +18,7 @@ def queues() -> list[tuple[str, str]]:
     """Returns the choices: all queues, including those that only a worker declares, or that only a schedule still
     names."""
     import_workers()
-    names = {queue.name for queue in registry.queues()} | set(
-        Schedule._default_manager.values_list("queue", flat=True)
-    )
+    names = {*current().registry.queues, *Schedule._default_manager.values_list("queue", flat=True)}
     return [(name, name) for name in sorted(names)]
 
 

@@ -47,7 +47,7 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None
     try:
-        declared = registry.queue(schedule.queue)  # the schedule may name a job on a shared queue
+        declared = registry.find_queue(schedule.queue)  # the schedule may name a job on a shared queue
         queue, job = declared.name, declared.job
     except UnknownQueue:
         queue, job = schedule.queue, ""

@@ -98,7 +98,7 @@ class Schedule(models.Model):
 
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
-        queue = registry.queue(self.queue)
+        queue = registry.find_queue(self.queue)
         body = queue.encode(self.payload)
         if queue.name in payload_checks:
             payload_checks[queue.name](queue.codec.decode(body))

@@ -45,7 +45,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     request = _request(context, "event_progress")
     if not event_id:
         return SafeString("")
-    declared = registry.queue(queue)
+    declared = registry.find_queue(queue)
     event_id = id_for_job(declared.job, event_id)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',

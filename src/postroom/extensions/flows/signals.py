@@ -79,9 +79,9 @@ def _notification(queue: QueueLike, flow_id: str, name: str, value: Any, event_i
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
-    check_id(registry.queue(queue).name, flow_id)
+    check_id(registry.find_queue(queue).name, flow_id)
     if event_id is not None:
-        check_id(registry.queue(queue).name, event_id)
+        check_id(registry.find_queue(queue).name, event_id)
     check_name(name)
     try:
         return Notification(flow_id, name, as_json(value), event_id or "")
@@ -104,8 +104,8 @@ def has_flow(queue: str) -> bool:
 
 def _signals_of(queue: QueueLike) -> str:
     """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
-    name = registry.queue(queue).name
-    if registry.assignment(name) is None or not has_flow(name):
+    name = registry.find_queue(queue).name
+    if registry.find_assignment(name) is None or not has_flow(name):
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
     return name + SIGNALS_SUFFIX
 

@@ -74,7 +74,7 @@ class Items(Struct):
 
     @property
     def are_flows(self) -> bool:
-        return registry.assignment(self.queue.name) is not None and has_flow(self.queue.name)
+        return registry.find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
 
     def events(self, attempt: Attempt) -> list[Message]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
@@ -109,7 +109,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
         raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
-    assignment = registry.assignment(queue.name)
+    assignment = registry.find_assignment(queue.name)
     decode = (ANY if assignment is None else result_type_of_worker(assignment.target)).decode
     return Items(queue.name, "queue", [], payloads, queue, payloads, [decode] * len(payloads), options)
 

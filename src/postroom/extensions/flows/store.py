@@ -143,7 +143,7 @@ class FlowStore:
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
         """Publishes at once, and past the application's middleware, which has already seen the flow's event."""
-        timeout = runtime.publish_timeout()
+        timeout = runtime.current().configuration.publish_timeout()
         self.call(lambda: self.broker.publish(queue, messages(), min(delay, MAX_DELAY), timeout))
 
     # Steps that are events

@@ -43,20 +43,20 @@ _DISCARDED: Final = {
 
 def retention(queue: str, job: str) -> float:
     """Returns the ``keep_results`` of the queue's worker, or of this job if jobs share the queue. 0 without any."""
-    assignment = registry.assignment(queue)
+    assignment = registry.find_assignment(queue)
     return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
 
 
 def kept_for(queue: str) -> bool:
     """Returns whether the queue's worker is a flow or has ``keep_results``. False if the worker is unknown here."""
-    assignment = registry.assignment(queue)
-    has_flow = registry.assignment(queue + STEPS_SUFFIX) is not None
+    assignment = registry.find_assignment(queue)
+    has_flow = registry.find_assignment(queue + STEPS_SUFFIX) is not None
     return assignment is not None and (assignment.options.keep_results is not None or has_flow)
 
 
 def outcome(queue: str, event_id: str) -> Row | None:
     """Returns an event's own row, whose state is a ``ResultState`` or a ``FlowState``. None if it has no row."""
-    if registry.assignment(queue) is not None and not kept_for(queue):
+    if registry.find_assignment(queue) is not None and not kept_for(queue):
         return None
     stored = results_beside(broker(), queue)
     return None if stored is None else stored.one(event_id)
@@ -137,7 +137,7 @@ def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
     Bury if it is not JSON: that is a mistake in the worker, which a retry would repeat."""
     why = ""
     try:
-        body = encoded(returned, max(MAX_REPLY_BYTES, registry.queue(queue).max_bytes))
+        body = encoded(returned, max(MAX_REPLY_BYTES, registry.find_queue(queue).max_bytes))
     except WrongReply as error:
         if not error.too_large:
             raise Bury(f"its result cannot be kept: {error}") from error
