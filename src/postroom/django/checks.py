@@ -19,9 +19,9 @@ from django.utils.module_loading import import_string
 from postroom.base.policy.checks import unrelayed
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
-from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.discovery import job_modules, load_celery, load_submodule
+from postroom.core.queues.registry import assignments, find_queue
 from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
@@ -91,7 +91,7 @@ def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessag
 
 
 def _undecodable() -> Iterator[CheckMessage]:
-    for queue in map(registry.find_queue, sorted(runtime.current().registry.queues)):
+    for queue in map(find_queue, sorted(runtime.current().registry.queues)):
         what = trouble(queue.payload)
         if what:
             yield Error(
@@ -103,7 +103,7 @@ def _undecodable() -> Iterator[CheckMessage]:
 
 
 def _doubtful_schedules() -> Iterator[CheckMessage]:
-    for name, assignment in registry.assignments().items():
+    for name, assignment in assignments().items():
         if assignment.schedule is not None and (found := doubt(assignment.schedule)):
             yield Warning(
                 f"Check the schedule of queue {name!r}. {found.what}.",
@@ -114,7 +114,7 @@ def _doubtful_schedules() -> Iterator[CheckMessage]:
 
 
 def _cannot_record() -> Iterator[CheckMessage]:
-    for assignment in registry.assignments().values():
+    for assignment in assignments().values():
         what = _why_not_once(assignment) if assignment.options.once else ""
         if what:
             yield Error(

@@ -12,8 +12,8 @@ from django.conf import settings
 from django.urls import get_resolver
 
 from postroom.base.system.libraries import is_library
-from postroom.core.queues import registry
 from postroom.core.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
+from postroom.core.queues.registry import assignments
 from postroom.core.runtime.runtime import current
 
 
@@ -50,9 +50,9 @@ def unimported_workers(jobs: list[str], with_workers: set[str]) -> list[Declared
 
 def _in_registry() -> Iterator[Declared]:
     """Yields the module of each worker's function, and that of its declaration, which differs if it is wrapped."""
-    assignments = registry.assignments()
-    companions = {name for each in assignments.values() for name in each.companions}
-    for queue, assignment in assignments.items():
+    assigned = assignments()
+    companions = {name for each in assigned.values() for name in each.companions}
+    for queue, assignment in assigned.items():
         for each in (assignment.jobs.values() or [assignment]) if queue not in companions else ():
             modules = each.target.__module__, each.place.module and each.place.module.__name__
             yield from (Declared(each.where, module, str(each.place)) for module in modules if module)

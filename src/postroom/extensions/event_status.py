@@ -10,8 +10,8 @@ from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.core.publish.publish import refuse_on_a_loop
-from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue, QueueLike
+from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.runtime import broker, current
 
 from .flows.record import SUSPENDED, stored_in
@@ -56,14 +56,14 @@ def event_status(queue: QueueLike, event_id: str) -> EventStatus:
 
     Raises UnknownQueue, BrokerError if the broker does not answer, and PostroomError on a running event loop."""
     refuse_on_a_loop("event_status", "aevent_status")
-    return _status(registry.find_queue(queue), event_id)
+    return _status(find_queue(queue), event_id)
 
 
 async def aevent_status(queue: QueueLike, event_id: str) -> EventStatus:
     """``event_status`` for async code."""
     import asyncio
 
-    return await asyncio.to_thread(_status, registry.find_queue(queue), event_id)
+    return await asyncio.to_thread(_status, find_queue(queue), event_id)
 
 
 def _status(declared: Queue[Any], event_id: str) -> EventStatus:

@@ -8,10 +8,10 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 from msgspec import structs
 
 from postroom.base.system.annotations import signature, type_hint
-from postroom.core.queues import registry
 from postroom.core.queues.assign import AssignQueue, assign_queue
 from postroom.core.queues.declaring import declares, name_after, refuse_declaration
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_queue
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
@@ -93,7 +93,7 @@ class DeclareFlow(AssignQueue, frozen=True):
 
         @cache
         def definition() -> Definition:
-            queues = registry.find_queue(name), registry.find_queue(name + STEPS_SUFFIX)
+            queues = find_queue(name), find_queue(name + STEPS_SUFFIX)
             kept = DEFAULT_RETENTION if self.keep_results is None else self.keep_results
             return Definition(*queues, rules, self.using, kept, self.timeout, is_async)
 
@@ -114,8 +114,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
-        Enqueuer(registry.find_queue(name), _Payloads(name, target), {}).attach(target)
-        Observer(registry.find_queue(name), target).attach()
+        Enqueuer(find_queue(name), _Payloads(name, target), {}).attach(target)
+        Observer(find_queue(name), target).attach()
 
 
 class _Decorator(Protocol[P]):
@@ -192,7 +192,7 @@ def _payload_type(given: DeclareFlow, target: Any) -> Any:
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
     """Declares the queue and the worker for a flow's parallel steps."""
-    queue = registry.find_queue(name)
+    queue = find_queue(name)
     inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details")
     limits = {option: getattr(queue, option) for option in inherited}
 
@@ -215,7 +215,7 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:
     """Declares the queue and the worker for a flow's notifications, timeouts and cancellations."""
-    max_bytes = registry.find_queue(name).max_bytes
+    max_bytes = find_queue(name).max_bytes
     of_signals: Queue[Any] = Queue(name + SIGNALS_SUFFIX, Signal, order_by="flow", max_bytes=max_bytes)
 
     @assign_queue(of_signals, concurrency=given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS))

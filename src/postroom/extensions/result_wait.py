@@ -13,8 +13,8 @@ from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.core.publish.uncommitted import uncommitted
-from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_assignment
 from postroom.core.runtime.attempt import running
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
@@ -135,7 +135,7 @@ class ResultWait:
     def _timed_out(self, status: EventStatus | None) -> ResultTimeout:
         """An id that ends in another job cannot be refused any earlier. The caller may have chosen it as the
         ``event_id`` of an event of this job, which may not have reached the queue yet."""
-        other, assignment = job_in_id(self._given_id), registry.find_assignment(self._queue)
+        other, assignment = job_in_id(self._given_id), find_assignment(self._queue)
         if (
             status is None
             and self._job

@@ -12,7 +12,7 @@ from typing import Any
 from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.queues import registry
+from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.extension import Extension
 
 log = logging.getLogger("postroom")
@@ -58,7 +58,7 @@ class Sentry(Extension):
                 return
             error = error.__cause__
         try:
-            declared = registry.find_queue(queue)
+            declared = find_queue(queue)
             limits = Limits(declared.max_attempts, declared.backoff, declared.max_crashes, h.KEY in message.headers)
             verdict = after_failure(message, failed, limits, Moment(time.time(), "", 0.0))
             if isinstance(verdict, Bury) or (isinstance(verdict, Ack) and failed.kind is FailureKind.FAILED):

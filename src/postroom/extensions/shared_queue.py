@@ -22,6 +22,8 @@ _OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
 """The options of ``Queue`` that each job may set for itself."""
 _PER_EVENT: Final = ("timeout", "once", "keep_results")
 """The options of a worker in which the jobs of a queue may differ. The others describe the executors."""
+_DEFAULTS: Final = AssignQueue("")
+"""A declaration that gives no option."""
 
 
 def add_job(shared: object, name: str, payload: Any, worker: Any, options: Mapping[str, Any]) -> Queue[Any]:
@@ -105,10 +107,10 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     first = next(iter(jobs.values()))
     each = [job.options for job in jobs.values()]
     timeouts = [its.timeout for its in each if its.timeout is not None]
-    of_executors = [field for field in structs.fields(first.options) if field.name not in _PER_EVENT]
+    of_executors = [option for option in first.options.__struct_fields__ if option not in _PER_EVENT]
     options = structs.replace(
         first.options,
-        **{field.name: _common(queue, field.name, field.default, jobs) for field in of_executors},
+        **{option: _common(queue, option, jobs) for option in of_executors},
         timeout=max(timeouts) if len(timeouts) == len(each) else None,
         once=any(its.once for its in each),
         keep_results=max((its.keep_results for its in each if its.keep_results is not None), default=None),
@@ -120,8 +122,9 @@ def _combined(queue: Queue[Any], jobs: dict[str, Assignment]) -> Assignment:
     )
 
 
-def _common(queue: Queue[Any], option: str, default: object, jobs: dict[str, Assignment]) -> Any:
+def _common(queue: Queue[Any], option: str, jobs: dict[str, Assignment]) -> Any:
     """Returns the value that jobs have given to an option of the executors. Raises DeclarationError for several."""
+    default = getattr(_DEFAULTS, option)
     # A job that runs once without ``using`` has chosen the default database.
     given = [
         (name, value)

@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as h
 from postroom.core.publish.publish import aqueue_json_publish, asend_messages, new_message
-from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
+from postroom.core.queues.registry import find_queue
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 
 from .token import Claims
@@ -79,5 +79,5 @@ async def publish(claims: Claims, data: str | bytes) -> None:
 async def apublish_cancellation(queue: QueueLike, payload: Any, event_id: str) -> None:
     """Publishes an event that cancels the one with this id and payload, even if that is a dead letter which somebody
     requeues later. The queue's worker must be ``once=True``. Raises as ``aqueue_json_publish``."""
-    declared = registry.find_queue(queue)
+    declared = find_queue(queue)
     await asend_messages(declared.name, [new_message(declared, payload, event_id, headers={h.CANCELS: True})])

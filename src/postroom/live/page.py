@@ -11,8 +11,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.system.threads import apart, start
-from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.runtime import Runtime, broker, current, settings
 from postroom.errors import PostroomError, SettingsError
 
@@ -95,7 +95,7 @@ def token(
 
 def queue_names(queues: Iterable[Queue[Any] | str]) -> list[str]:
     """Returns the sorted names of these queues. Raises UnknownQueue."""
-    return sorted({registry.find_queue(each).name for each in queues})
+    return sorted({find_queue(each).name for each in queues})
 
 
 def rights(user: str, audiences: Iterable[str], queues: list[str]) -> str:

@@ -8,7 +8,7 @@ from django.db import DatabaseError
 from postroom.base.wire.message import id_for_job
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, warning
-from postroom.core.queues import registry
+from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
 
@@ -47,7 +47,7 @@ def _planned(schedule: Schedule) -> PlannedSchedule:
     latest, following = (at and at.astimezone(UTC) for at in (schedule.latest, schedule.next))
     following = following if schedule.enabled else None
     try:
-        declared = registry.find_queue(schedule.queue)  # the schedule may name a job on a shared queue
+        declared = find_queue(schedule.queue)  # the schedule may name a job on a shared queue
         queue, job = declared.name, declared.job
     except UnknownQueue:
         queue, job = schedule.queue, ""

@@ -7,7 +7,7 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
 from postroom.core.publish.publish import queue_json_publish
-from postroom.core.queues import registry
+from postroom.core.queues.registry import find_queue
 from postroom.core.queues.schedule_doubts import Doubt, doubt
 from postroom.core.queues.schedule_times import Schedule as Times
 from postroom.core.queues.schedule_times import check_timezone, cron, schedule_of
@@ -98,7 +98,7 @@ class Schedule(models.Model):
 
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
-        queue = registry.find_queue(self.queue)
+        queue = find_queue(self.queue)
         body = queue.encode(self.payload)
         if queue.name in payload_checks:
             payload_checks[queue.name](queue.codec.decode(body))

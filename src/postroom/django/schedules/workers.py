@@ -13,8 +13,8 @@ from django.db import DatabaseError, transaction
 
 from postroom.brokers.base import Figures
 from postroom.core.publish.publish import queue_json_publish
-from postroom.core.queues import registry
 from postroom.core.queues.assign import assign_queue
+from postroom.core.queues.registry import find_queue
 from postroom.core.queues.schedule_times import MISSED_AFTER, Tick
 from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, OutboxError
@@ -52,7 +52,7 @@ def _is_blocked(schedule: Schedule, now: datetime, figures_of: Callable[[str], F
     schedule then stays due, and its ``missed`` decides what is published once the queue has moved on."""
     if not schedule.enabled or schedule.missed == Schedule.Missed.ALL or schedule.latest is None:
         return False
-    queue = registry.find_queue(schedule.queue)  # the schedule may name a job on a shared queue
+    queue = find_queue(schedule.queue)  # the schedule may name a job on a shared queue
     figures = figures_of(queue.name)
     if figures is None or not figures.ready:
         return False
@@ -76,7 +76,7 @@ def _figures(queue: str) -> Figures | None:
 def publish_due(schedule: Schedule, now: datetime) -> dict[str, object]:
     """Publishes the events of one schedule. Returns what has changed in its row."""
     times = schedule.times()
-    queue = registry.find_queue(schedule.queue)
+    queue = find_queue(schedule.queue)
     until = now + AHEAD if queue.order is None else now  # a queue with an order takes no delayed events
     since = schedule.next.astimezone(UTC) - MOMENT
     due = times.due(since, now)

@@ -9,8 +9,8 @@ from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
-from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_queue
 from postroom.django.event_progress import address, shown
 from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
 from postroom.errors import PostroomError
@@ -45,7 +45,7 @@ def event_progress(context: dict[str, Any], queue: Queue[Any] | str, event_id: s
     request = _request(context, "event_progress")
     if not event_id:
         return SafeString("")
-    declared = registry.find_queue(queue)
+    declared = find_queue(queue)
     event_id = id_for_job(declared.job, event_id)
     return format_html(
         '<postroom-progress data-url="{}">{}</postroom-progress><script type="module" src="{}"></script>',

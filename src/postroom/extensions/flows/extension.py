@@ -8,7 +8,7 @@ from typing import Any
 from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.queues import registry
+from postroom.core.queues.registry import assignments, find_queue
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
@@ -31,7 +31,7 @@ class Flows(Extension):
 
     def check(self, queue: str) -> None:
         """Raises DeclarationError if the flow names a database that the application does not have."""
-        using = getattr(registry.assignments()[queue].target, "using", None)
+        using = getattr(assignments()[queue].target, "using", None)
         if using is not None and (database := current().database) is not None:
             database.inbox(queue, using)
 
@@ -59,7 +59,7 @@ class Flows(Extension):
     def on_result(self, attempt: Attempt, result: Any) -> None:
         (message,) = attempt.messages
         if h.STEP in message.headers:
-            steps.store_result(message, result, registry.find_queue(attempt.queue).max_bytes)
+            steps.store_result(message, result, find_queue(attempt.queue).max_bytes)
 
     def on_failure(self, queue: str, message: Message, error: BaseException, failed: FailedAttempt) -> None:
         """Ends the flow or fails the step of an event that is discarded, because nothing else would."""

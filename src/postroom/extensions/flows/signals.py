@@ -11,8 +11,8 @@ from postroom.base.wire.reply import WrongReply
 from postroom.brokers.questions import Cancelling
 from postroom.core.publish.at_call import joins_at_call
 from postroom.core.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
-from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
+from postroom.core.queues.registry import find_assignment, find_queue
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
@@ -79,9 +79,9 @@ def _notification(queue: QueueLike, flow_id: str, name: str, value: Any, event_i
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
-    check_id(registry.find_queue(queue).name, flow_id)
+    check_id(find_queue(queue).name, flow_id)
     if event_id is not None:
-        check_id(registry.find_queue(queue).name, event_id)
+        check_id(find_queue(queue).name, event_id)
     check_name(name)
     try:
         return Notification(flow_id, name, as_json(value), event_id or "")
@@ -104,8 +104,8 @@ def has_flow(queue: str) -> bool:
 
 def _signals_of(queue: QueueLike) -> str:
     """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
-    name = registry.find_queue(queue).name
-    if registry.find_assignment(name) is None or not has_flow(name):
+    name = find_queue(queue).name
+    if find_assignment(name) is None or not has_flow(name):
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
     return name + SIGNALS_SUFFIX
 

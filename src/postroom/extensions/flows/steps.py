@@ -19,8 +19,8 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.base import SweepAction
 from postroom.core.publish.publish import new_message, send_messages
-from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_assignment
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PublishError, WrongPayload
@@ -74,7 +74,7 @@ class Items(Struct):
 
     @property
     def are_flows(self) -> bool:
-        return registry.find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
+        return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
 
     def events(self, attempt: Attempt) -> list[Message]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
@@ -109,7 +109,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
         raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
-    assignment = registry.find_assignment(queue.name)
+    assignment = find_assignment(queue.name)
     decode = (ANY if assignment is None else result_type_of_worker(assignment.target)).decode
     return Items(queue.name, "queue", [], payloads, queue, payloads, [decode] * len(payloads), options)
 

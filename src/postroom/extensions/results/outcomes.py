@@ -13,7 +13,7 @@ from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
-from postroom.core.queues import registry
+from postroom.core.queues.registry import assignments, find_assignment, find_queue
 from postroom.core.queues.signals import Bury
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
@@ -43,20 +43,20 @@ _DISCARDED: Final = {
 
 def retention(queue: str, job: str) -> float:
     """Returns the ``keep_results`` of the queue's worker, or of this job if jobs share the queue. 0 without any."""
-    assignment = registry.find_assignment(queue)
+    assignment = find_assignment(queue)
     return 0.0 if assignment is None else assignment.jobs.get(job, assignment).options.keep_results or 0.0
 
 
 def kept_for(queue: str) -> bool:
     """Returns whether the queue's worker is a flow or has ``keep_results``. False if the worker is unknown here."""
-    assignment = registry.find_assignment(queue)
-    has_flow = registry.find_assignment(queue + STEPS_SUFFIX) is not None
+    assignment = find_assignment(queue)
+    has_flow = find_assignment(queue + STEPS_SUFFIX) is not None
     return assignment is not None and (assignment.options.keep_results is not None or has_flow)
 
 
 def outcome(queue: str, event_id: str) -> Row | None:
     """Returns an event's own row, whose state is a ``ResultState`` or a ``FlowState``. None if it has no row."""
-    if registry.find_assignment(queue) is not None and not kept_for(queue):
+    if find_assignment(queue) is not None and not kept_for(queue):
         return None
     stored = results_beside(broker(), queue)
     return None if stored is None else stored.one(event_id)
@@ -73,7 +73,7 @@ class KeptResults(Extension):
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Stores what the worker returns. Raises PostroomError if there is no table for it."""
         check_table(queue)
-        assignment = registry.assignments()[queue]
+        assignment = assignments()[queue]
 
         def keep(attempt: Attempt) -> Any:
             returned = handler(attempt)
@@ -123,8 +123,8 @@ class KeptResults(Extension):
 
 def _skips_duplicates(queue: str, job: str) -> bool:
     """Returns whether a later event with the same id would not run, so that discarding it must keep the result."""
-    assignment = registry.assignments()[queue]
-    return assignment.jobs.get(job, assignment).options.once or queue + STEPS_SUFFIX in registry.assignments()
+    assignment = assignments()[queue]
+    return assignment.jobs.get(job, assignment).options.once or queue + STEPS_SUFFIX in assignments()
 
 
 def check_table(queue: str) -> None:
@@ -137,7 +137,7 @@ def _keep(queue: str, event_id: str, returned: Any, seconds: float) -> None:
     Bury if it is not JSON: that is a mistake in the worker, which a retry would repeat."""
     why = ""
     try:
-        body = encoded(returned, max(MAX_REPLY_BYTES, registry.find_queue(queue).max_bytes))
+        body = encoded(returned, max(MAX_REPLY_BYTES, find_queue(queue).max_bytes))
     except WrongReply as error:
         if not error.too_large:
             raise Bury(f"its result cannot be kept: {error}") from error
