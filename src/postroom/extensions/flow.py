@@ -8,6 +8,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 from msgspec import structs
 
 from postroom.base.system.annotations import signature, type_hint
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.core.queues.assign import AssignQueue, assign_queue
 from postroom.core.queues.declaring import declares, name_after, refuse_declaration
 from postroom.core.queues.queue import Queue
@@ -17,7 +18,6 @@ from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 
 from .enqueuer import Enqueuer, PublishOptions, hint_for_call
-from .flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from .flows import signals, steps
 from .flows.calling import call_in_thread
 from .flows.definition import Definition

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
+from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
 from postroom.core.publish.uncommitted import uncommitted
 from postroom.core.queues.queue import Queue
@@ -20,7 +21,6 @@ from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
 
 from .event_status import EventStatus, known_status
-from .flow_queues import STEPS_SUFFIX
 from .flows.signals import has_flow
 from .flows.values import ValueType
 from .results import outcomes

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.questions import Cancelling
@@ -16,7 +17,6 @@ from postroom.core.queues.registry import find_assignment, find_queue
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
-from postroom.extensions.flow_queues import SIGNALS_SUFFIX
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .functions import as_json
