@@ -20,13 +20,13 @@ from postroom.base.policy.checks import unrelayed
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
-from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.discovery import job_modules
+from postroom.core.queues.registry import assignments, find_queue
 from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import DeclarationError, SettingsError
 from postroom.operate.events.outbox import read
 from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
@@ -92,7 +92,7 @@ def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessag
 
 
 def _undecodable() -> Iterator[CheckMessage]:
-    for queue in registry.queues():
+    for queue in map(find_queue, sorted(runtime.current().registry.queues)):
         what = trouble(queue.payload)
         if what:
             yield Error(
@@ -104,7 +104,7 @@ def _undecodable() -> Iterator[CheckMessage]:
 
 
 def _doubtful_schedules() -> Iterator[CheckMessage]:
-    for name, assignment in registry.assignments().items():
+    for name, assignment in assignments().items():
         if assignment.schedule is not None and (found := doubt(assignment.schedule)):
             yield Warning(
                 f"Check the schedule of queue {name!r}. {found.what}.",
@@ -115,7 +115,7 @@ def _doubtful_schedules() -> Iterator[CheckMessage]:
 
 
 def _cannot_record() -> Iterator[CheckMessage]:
-    for assignment in registry.assignments().values():
+    for assignment in assignments().values():
         what = _why_not_once(assignment) if assignment.options.once else ""
         if what:
             yield Error(
@@ -145,7 +145,7 @@ def check_settings(app_configs: Iterable[Any] | None = None, **kwargs: Any) -> l
     """Reports malformed settings. ``postroom doctor`` checks whether valid ones work."""
     try:
         current = settings()
-        connect(current.broker)  # parses the URL, and opens no connection
+        new_broker(current.broker)  # parses the URL, and opens no connection
         if current.live_audiences is not None:
             audiences()
             queues()
@@ -288,7 +288,7 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     if check_settings():
         return []  # it reports the error itself
     current = settings()
-    broker = connect(current.broker)
+    broker = new_broker(current.broker)
     risks = [
         (id, finding.what, finding.mend)
         for id, finding in (

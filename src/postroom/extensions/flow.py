@@ -8,10 +8,11 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 from msgspec import structs
 
 from postroom.base.system.annotations import signature, type_hint
-from postroom.core.queues import registry
-from postroom.core.queues.assign import AssignQueue, Options, assign_queue
-from postroom.core.queues.declaring import declares, here, name_after, refuse
-from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, Queue
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
+from postroom.core.queues.assign import AssignQueue, assign_queue
+from postroom.core.queues.declaring import declares, name_after, refuse_declaration
+from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_queue
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
@@ -27,12 +28,10 @@ from .flows.worker import run_async_flow, run_flow
 from .observer import Observed, Observer
 from .results.results import DEFAULT_RETENTION
 
-_NOT_FOR_STEPS: Final = ("using", "keep_results")
-"""Options of a flow that the queue of its parallel steps does not have."""
 MAX_SIGNAL_THREADS: Final = 8
 
 StepPayload = Call | Notification | Cancellation
-"""An earlier version has sent notifications and cancellations through the queue of steps."""
+"""Release ad953c2 has sent notifications and cancellations through the queue of steps."""
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -79,7 +78,7 @@ class DeclareFlow(AssignQueue, frozen=True):
         try:
             payload = _payload_type(self, target)
         except DeclarationError as error:
-            refuse(error, here())
+            refuse_declaration(error)
         else:
             structs.replace(self, queue=self.queue or target.__name__)._declare(target, payload)
         return cast(FlowFunction[RunType, P, R], target)
@@ -94,7 +93,7 @@ class DeclareFlow(AssignQueue, frozen=True):
 
         @cache
         def definition() -> Definition:
-            queues = registry.queue(name), registry.queue(name + STEPS_SUFFIX)
+            queues = find_queue(name), find_queue(name + STEPS_SUFFIX)
             kept = DEFAULT_RETENTION if self.keep_results is None else self.keep_results
             return Definition(*queues, rules, self.using, kept, self.timeout, is_async)
 
@@ -115,8 +114,8 @@ class DeclareFlow(AssignQueue, frozen=True):
         declaration._register(worker, extensions=("flows",), companions=(name + STEPS_SUFFIX, name + SIGNALS_SUFFIX))
         _declare_steps(self, name, is_async, definition)
         _declare_signals(self, name)
-        Enqueuer(registry.queue(name), _Payloads(name, target), {}).attach(target)
-        Observer(registry.queue(name), target).attach()
+        Enqueuer(find_queue(name), _Payloads(name, target), {}).attach(target)
+        Observer(find_queue(name), target).attach()
 
 
 class _Decorator(Protocol[P]):
@@ -193,10 +192,9 @@ def _payload_type(given: DeclareFlow, target: Any) -> Any:
 
 def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Callable[[], Definition]) -> None:
     """Declares the queue and the worker for a flow's parallel steps."""
-    queue = registry.queue(name)
+    queue = find_queue(name)
     inherited = ("max_attempts", "backoff", "max_crashes", "max_bytes", "keep_details")
     limits = {option: getattr(queue, option) for option in inherited}
-    options = {option: getattr(given, option) for option in Options.__struct_fields__ if option not in _NOT_FOR_STEPS}
 
     def run_step(event: StepPayload) -> Any:
         attempt = current_attempt()
@@ -211,12 +209,13 @@ def _declare_steps(given: DeclareFlow, name: str, is_async: bool, definition: Ca
         return await call_in_thread(partial(signals.receive, name, attempt.messages[0], event))
 
     of_steps: Queue[Any] = Queue(name + STEPS_SUFFIX, StepPayload, **limits)
-    assign_queue(of_steps, retry_rules=given.retry_rules, **options)(run_async_step if is_async else run_step)
+    for_steps = structs.replace(given, queue=of_steps, using=None, keep_results=None, every=None)
+    for_steps._register(run_async_step if is_async else run_step)
 
 
 def _declare_signals(given: DeclareFlow, name: str) -> None:
     """Declares the queue and the worker for a flow's notifications, timeouts and cancellations."""
-    max_bytes = registry.queue(name).max_bytes
+    max_bytes = find_queue(name).max_bytes
     of_signals: Queue[Any] = Queue(name + SIGNALS_SUFFIX, Signal, order_by="flow", max_bytes=max_bytes)
 
     @assign_queue(of_signals, concurrency=given.concurrency and min(given.concurrency, MAX_SIGNAL_THREADS))

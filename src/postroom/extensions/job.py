@@ -11,7 +11,7 @@ from postroom.base.system.annotations import signature as signature_of
 from postroom.base.system.annotations import type_hint
 from postroom.base.wire.decodable import trouble
 from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.declaring import here, name_after, refuse
+from postroom.core.queues.declaring import name_after, refuse_declaration
 from postroom.core.queues.queue import Queue, QueueOptions
 from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.queues.schedule_times import Missed, Schedule
@@ -104,7 +104,7 @@ def _declare(name: str | None, options: dict[str, Any], function: Any) -> Any:
         else:
             queue = add_job(shared, name, payload, worker, own)
     except DeclarationError as error:
-        refuse(error, here())
+        refuse_declaration(error)
         return function
     Enqueuer(queue, Arguments(name, signature, queue.has_keys), {}).attach(function)
     Observer(queue, function).attach()
@@ -194,7 +194,7 @@ def _worker(function: Any, signature: inspect.Signature) -> Callable[[Any], Any]
     markers = [name for name, its in signature.parameters.items() if is_marker(its.default)]
 
     def call(payload: Any) -> Any:
-        for name in markers:  # an earlier version or another program may have published the call
+        for name in markers:  # release 92c4fb24 or another program may have published the call
             if name not in payload:
                 raise Bury(f"it lacks the argument {name!r}, whose default is a marker. {OPEN_IT_YOURSELF}")
         return function(**payload) if signature.parameters else function()  # the payload of a schedule is a Tick

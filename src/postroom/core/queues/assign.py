@@ -17,9 +17,9 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
 
 from . import class_attributes
-from .declaring import SourceLine, declares, expect, here, refuse
+from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .queue import Queue
-from .retry_rule import RetryRule, check_rules
+from .retry_rule import RetryRule
 from .schedule_times import Missed, Schedule, Tick, schedule_of
 from .worker import BatchWorker, Worker
 
@@ -158,16 +158,47 @@ class AssignQueue(_OtherOptions, frozen=True):
             # Mostly the worker itself, under an ``@assign_queue`` without parentheses.
             name = getattr(self.queue, "__qualname__", repr(self.queue))
             why = f"{self.called} was given {name}, which is no queue: write @{self.called}(QUEUE) above the worker, "
-            refuse(DeclarationError(f"{why}with a Queue or the name of one"), here())
+            refuse_declaration(DeclarationError(f"{why}with a Queue or the name of one"))
 
     def _register(self, target: W, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()) -> W:
-        place = here()
         if isinstance(self.queue, Queue | str):
             try:
-                _add(assignment_of(self, target, place, extensions, companions))
+                _add(self.assignment_for(target, extensions, companions))
             except DeclarationError as error:
-                refuse(error, place)
+                refuse_declaration(error)
         return target
+
+    def assignment_for(
+        self, target: Any, extensions: tuple[str, ...] = (), companions: tuple[str, ...] = ()
+    ) -> Assignment:
+        """Validates this declaration for a worker, without registering it. Raises DeclarationError."""
+        kind = _kind(target)
+        queue = _queue_for(self.queue, target)
+        _check(queue.name, kind, self)
+        rules = {} if self.retry_rules is None else self.retry_rules
+        _check_rules(queue.name, rules)
+        if queue.order is not None and kind.is_batch:
+            raise DeclarationError(
+                f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
+                "use a Worker, or a function"
+            )
+        if queue.throttle is not None and kind.is_batch:
+            raise DeclarationError(
+                f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, "
+                "or a function"
+            )
+        if queue.unique and self.once:
+            raise DeclarationError(
+                f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
+                "could have replaced another that must run. Use one of the two"
+            )
+        options = Options(**{name: getattr(self, name) for name in Options.__struct_fields__})
+        schedule = None if self.every is None else _schedule(queue, self.every, self.missed)
+        if options.once:
+            extensions += ("once",)
+        if options.keep_results is not None:
+            extensions += ("results",)
+        return Assignment(queue, target, kind, options, rules, here(), schedule, extensions, companions)
 
 
 class AssignWorker(AssignQueue, frozen=True):
@@ -191,7 +222,7 @@ class AssignWorker(AssignQueue, frozen=True):
                 return self._register(target)
             _queue_for(self.queue, target)  # publishers may still use it
         except DeclarationError as error:
-            refuse(error, here())
+            refuse_declaration(error)
         return target
 
 
@@ -212,43 +243,6 @@ def _with_class_attributes(declare: W) -> W:
 
 
 assign_queue = declares("assign_queue")(_with_class_attributes(AssignWorker))
-
-
-def assignment_of(
-    given: AssignQueue,
-    target: Any,
-    place: SourceLine,
-    extensions: tuple[str, ...] = (),
-    companions: tuple[str, ...] = (),
-) -> Assignment:
-    """Validates a declaration, without registering it. Raises DeclarationError."""
-    kind = _kind(target)
-    queue = _queue_for(given.queue, target)
-    _check(queue.name, kind, given)
-    rules = {} if given.retry_rules is None else given.retry_rules
-    check_rules(queue.name, rules)
-    if queue.order is not None and kind.is_batch:
-        raise DeclarationError(
-            f"queue {queue.name!r} has order_by, and a batch worker has many events of a key in hand at once: "
-            "use a Worker, or a function"
-        )
-    if queue.throttle is not None and kind.is_batch:
-        raise DeclarationError(
-            f"queue {queue.name!r} has a limit, a rate or unique_by, which are for single events: use a Worker, or a "
-            "function"
-        )
-    if queue.unique and given.once:
-        raise DeclarationError(
-            f"queue {queue.name!r} has unique_by, and once=True skips events whose id is known: the skipped one "
-            "could have replaced another that must run. Use one of the two"
-        )
-    options = Options(**{name: getattr(given, name) for name in Options.__struct_fields__})
-    schedule = None if given.every is None else _schedule(queue, given.every, given.missed)
-    if options.once:
-        extensions += ("once",)
-    if options.keep_results is not None:
-        extensions += ("results",)
-    return Assignment(queue, target, kind, options, rules, place, schedule, extensions, companions)
 
 
 def _schedule(queue: Queue[Any], every: "str | float | timedelta | Schedule", missed: Missed) -> Schedule:
@@ -417,3 +411,27 @@ def _check(name: str, kind: WorkerKind, options: Options) -> None:
         raise DeclarationError(f"queue {name!r}: prefetch is below batch_size, so no batch would ever fill")
     if options.using is not None and not options.once:
         raise DeclarationError(f"queue {name!r}: using={options.using!r} says where once=True records; give both")
+
+
+def _check_rules(queue: str, rules: Mapping[type[Exception], RetryRule]) -> None:
+    """Raises DeclarationError if a worker's ``retry_rules`` are invalid."""
+    if not isinstance(rules, Mapping):
+        raise DeclarationError(
+            f"queue {queue!r}: retry_rules is {rules!r}; write {{ValueError: RetryRule(max_attempts=1)}}"
+        )
+    for kind, rule in rules.items():
+        if not (isinstance(kind, type) and issubclass(kind, Exception)) or not isinstance(rule, RetryRule):
+            raise DeclarationError(
+                f"queue {queue!r}: retry_rules has {kind!r}: {rule!r}; "
+                "write {ValueError: RetryRule(max_attempts=1)}"
+            )
+        if rule.drop and (rule.max_attempts, rule.backoff) != (None, None):
+            raise DeclarationError(
+                f"queue {queue!r}: an event is dropped after {kind.__name__}, so leave out max_attempts and backoff"
+            )
+        expect(queue, f"max_attempts after {kind.__name__}", rule.max_attempts, int | None, "a whole number", least=1)
+        expect(queue, f"backoff after {kind.__name__}", rule.backoff, int | float | None, "seconds, such as 5")
+        if rule.backoff is not None and not 0 <= rule.backoff <= 86_400:
+            raise DeclarationError(
+                f"queue {queue!r}: backoff after {kind.__name__} is {rule.backoff}; give 0 to 86400 seconds"
+            )

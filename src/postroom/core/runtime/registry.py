@@ -33,6 +33,11 @@ class Registry:
         """Stores wrong declarations in ``errors`` from now on."""
         self.errors = []
 
+    def raise_collected(self) -> None:
+        """Raises the first of the wrong declarations in ``errors``, if there is one."""
+        for error, _ in self.errors or ():
+            raise error
+
     def import_workers(self) -> None:
         """Imports the application's workers, unless that has succeeded before. Another thread waits until the import
         has finished, and a call from the import itself returns at once."""
@@ -46,6 +51,10 @@ class Registry:
                     self._import_workers = None
                 finally:
                     self._importing = False
+
+    def worker_packages(self) -> set[str]:
+        """Returns the top-level packages that declare workers."""
+        return {each.target.__module__.partition(".")[0] for each in list(self.assignments.values())}
 
     def copy(self) -> "Registry":
         """Returns an independent registry with the same declarations."""

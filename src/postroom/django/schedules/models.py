@@ -7,8 +7,8 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
 from postroom.base.wire.tick_ids import tick_id
-from postroom.core.publish.publish import body_of, queue_json_publish
-from postroom.core.queues import registry
+from postroom.core.publish.publish import queue_json_publish
+from postroom.core.queues.registry import find_queue
 from postroom.core.queues.schedule_doubts import Doubt, doubt
 from postroom.core.queues.schedule_times import Schedule as Times
 from postroom.core.queues.schedule_times import check_timezone, cron, schedule_of
@@ -99,8 +99,8 @@ class Schedule(models.Model):
 
     def check_event(self) -> None:
         """Validates the queue and the payload. Raises UnknownQueue or WrongPayload."""
-        queue = registry.queue(self.queue)
-        body = body_of(queue, self.payload)
+        queue = find_queue(self.queue)
+        body = queue.encode(self.payload)
         if queue.name in payload_checks:
             payload_checks[queue.name](queue.codec.decode(body))
 

@@ -17,7 +17,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import WrongReply
-from postroom.core.publish.publish import MAX_DELAY, headers_of, message_of
+from postroom.core.publish.publish import MAX_DELAY, new_message
 from postroom.core.queues.signals import EventCancelled, Retry
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.runtime import current
@@ -216,7 +216,7 @@ class Execution:
 
     def _new_key(self, call: StepCall) -> str:
         """Returns the idempotency key of a call that has not reserved one. The formula must never change, because
-        earlier versions have handed out keys without reserving them."""
+        release 92c4fb24 has handed out keys without reserving them."""
         record, queue = self.journal.record, self.definition.queue.name
         unique = f"{queue} {self.journal.id} {record.instance} {record.turn} {call.identity}"
         number = self._history.occurrence(call)
@@ -388,7 +388,7 @@ class Execution:
             first = min(filter(None, map(self._first_untaken, names)), key=lambda each: each.at, default=None)
             until = self._deadline(row, timeout)
             self._latest_deadline = max(self._latest_deadline, until or 0.0)
-            # An earlier version has no checkpoint for a wait without a timeout, even if the flow has passed it.
+            # Release ad953c2 has no checkpoint for a wait without a timeout, even if the flow has passed it.
             was_passed = is_new and first is not None and self._history.is_replaying
             if first is not None and (was_passed or not self.is_cancelled):
                 row = self._take(name, row, Taken(first.step[1:], first.item, until))
@@ -467,7 +467,7 @@ class Execution:
     def restart(self, payload: Any) -> NoReturn:
         queue, event = self.definition.queue, self.journal.record.event
         assert event is not None
-        fresh = message_of(queue, payload, event.id, headers_of(queue, None))
+        fresh = new_message(queue, payload, event.id)
         headers = {name: value for name, value in event.headers.items() if name != h.VERSION} | fresh.headers
         self.journal.restart(Message(event.id, fresh.body, headers, event.published), self._taken)
 
@@ -485,7 +485,7 @@ class Execution:
             body = None if self._cancellation is not None else encoded(returned, self.definition.queue.max_bytes)
         except WrongReply as wrong:
             raise DeclarationError(f"{self._flow}: {wrong}") from wrong
-        # A timer of an earlier version looks like a start, so the flow must not be forgotten before it has arrived.
+        # A timer of release ad953c2 looks like a start, so the flow must not be forgotten before it has arrived.
         self.journal.end(body, 0.0 if self.journal.record.instance else self._latest_deadline + 86400)
 
     def _prepare_requeue(self, error: BaseException) -> None:

@@ -6,13 +6,14 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.questions import Cancelling
 from postroom.core.publish.at_call import joins_at_call
 from postroom.core.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
-from postroom.core.queues import registry
-from postroom.core.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.core.queues.queue import QueueLike
+from postroom.core.queues.registry import find_assignment, find_queue
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
@@ -78,9 +79,9 @@ def _notification(queue: QueueLike, flow_id: str, name: str, value: Any, event_i
     """Returns the payload of a notification. Raises WrongPayload, and PostroomError for an invalid id or name."""
     if not isinstance(flow_id, str):
         raise WrongPayload(f"the id of a flow is the text that the publish has returned, and this is {flow_id!r:.80}")
-    check_id(registry.queue(queue).name, flow_id)
+    check_id(find_queue(queue).name, flow_id)
     if event_id is not None:
-        check_id(registry.queue(queue).name, event_id)
+        check_id(find_queue(queue).name, event_id)
     check_name(name)
     try:
         return Notification(flow_id, name, as_json(value), event_id or "")
@@ -103,8 +104,8 @@ def has_flow(queue: str) -> bool:
 
 def _signals_of(queue: QueueLike) -> str:
     """Returns the name of the queue of a flow's signals. Raises UnknownQueue."""
-    name = registry.queue(queue).name
-    if registry.assignment(name) is None or not has_flow(name):
+    name = find_queue(queue).name
+    if find_assignment(name) is None or not has_flow(name):
         raise UnknownQueue(f"queue {name!r} has no flow: declare its worker with @flow")
     return name + SIGNALS_SUFFIX
 
@@ -200,7 +201,7 @@ def cancel(store: FlowStore, signal: Cancellation, request: str, stored: Stored 
     if stored is not None and action is Action.ARM:
         store.arm(flow, stored)
     elif stored is not None and stored.state is FlowState.RUNNING and stored.record.event is None:
-        store.make_due(flow)  # an earlier version has left it waiting for a retry
+        store.make_due(flow)  # release ad953c2 has left it waiting for a retry
     return None if stored is None or stored.state in ENDED else stored
 
 

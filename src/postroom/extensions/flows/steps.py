@@ -18,9 +18,9 @@ from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
 from postroom.brokers.base import SweepAction
-from postroom.core.publish.publish import headers_of, message_of, publish_now
-from postroom.core.queues import registry
+from postroom.core.publish.publish import new_message, send_messages
 from postroom.core.queues.queue import Queue
+from postroom.core.queues.registry import find_assignment
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PublishError, WrongPayload
@@ -74,13 +74,13 @@ class Items(Struct):
 
     @property
     def are_flows(self) -> bool:
-        return registry.assignment(self.queue.name) is not None and has_flow(self.queue.name)
+        return find_assignment(self.queue.name) is not None and has_flow(self.queue.name)
 
     def events(self, attempt: Attempt) -> list[Message]:
         """Returns the items' events, which inherit the flow's headers and urgency. Raises WrongPayload."""
         urgent = h.urgent(attempt.messages[0].headers) and self.queue.order is None
-        headers = attempt.events[0].headers | headers_of(self.queue, None, urgent=urgent)
-        return [message_of(self.queue, self._portable(each), "unpublished", dict(headers)) for each in self.payloads]
+        headers, payloads = attempt.events[0].headers, map(self._portable, self.payloads)
+        return [new_message(self.queue, each, "unpublished", urgent=urgent, headers=headers) for each in payloads]
 
     def _portable(self, payload: Any) -> Any:
         if not isinstance(payload, Call):
@@ -109,7 +109,7 @@ def in_queue(queue: Queue[Any], payloads: list[Any], once: bool, options: StepOp
         raise DeclarationError("once=True is for functions: a queue has its own, in assign_queue")
     if options.max_attempts is not None or options.timeout is not None:
         raise DeclarationError(f"a step on queue {queue.name!r} has the attempts and the time limit of that queue")
-    assignment = registry.assignment(queue.name)
+    assignment = find_assignment(queue.name)
     decode = (ANY if assignment is None else result_type_of_worker(assignment.target)).decode
     return Items(queue.name, "queue", [], payloads, queue, payloads, [decode] * len(payloads), options)
 
@@ -159,7 +159,7 @@ def _of_calls(
 
 def publish(items: Items, events: list[Message], step: StepKey, missing: Sequence[int], is_old: bool) -> None:
     """Publishes the events of the missing items. While the broker is unavailable, it retries those that may not have
-    arrived. ``is_old``: an earlier version has begun the flow."""
+    arrived. ``is_old``: release ad953c2 has begun the flow."""
     dead_children = _dead_children(items.queue.name, step) if is_old and items.are_flows else {}
     left = []
     for item in missing:
@@ -169,7 +169,7 @@ def publish(items: Items, events: list[Message], step: StepKey, missing: Sequenc
 
     def send() -> None:
         try:
-            publish_now(items.queue.name, left, 0.0)
+            send_messages(items.queue.name, left, outbox=False)
         except PublishError as error:
             unpublished = set(error.unpublished)
             left[:] = [event for event in left if event.id in unpublished]
@@ -179,7 +179,7 @@ def publish(items: Items, events: list[Message], step: StepKey, missing: Sequenc
 
 
 def _dead_children(queue: str, step: StepKey) -> dict[str, str]:
-    """Returns the random ids that an earlier version has given to the dead child flows of a step, by their header
+    """Returns the random ids that release ad953c2 has given to the dead child flows of a step, by their header
     ``STEP``."""
     found: dict[str, str] = {}
 
