@@ -7,6 +7,7 @@ from typing import Final, Generic, TypeVar
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
+from postroom.base.problem import BACKLOGS, Problem
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
@@ -21,7 +22,6 @@ from postroom.operate.queue_names import OVERDUE_NEXT, overdue
 from . import flows, queues, schedules
 from .letters import Letters
 from .past import Past
-from .problem import BACKLOGS, Problem
 from .surroundings import of_surroundings
 
 MAX_AGE: Final = 15.0

@@ -8,6 +8,7 @@ from typing import Final
 from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.queues.queue import SIGNALS_SUFFIX
@@ -16,8 +17,6 @@ from postroom.extensions.flows.record import NOTIFIED, stored_in
 from postroom.extensions.flows.signals import has_flow
 from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
-
-from .problem import Problem
 
 MAX_READ: Final = 2000
 """The number of a queue's waiting flows that are read: those that have waited longest."""

@@ -8,13 +8,12 @@ from msgspec import Struct, field, structs
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.error_groups import signature
+from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, SweepAction
 from postroom.errors import BrokerError
-
-from .problem import Problem, with_errors
 
 MAX_READ: Final = 10_000
 """The number of dead letters up to which they are read."""

@@ -15,6 +15,7 @@ from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.policy.delays import is_old_pause
 from postroom.base.policy.failures import often_failing, together
 from postroom.base.policy.report import ExecutorReport, KeyShare, WorkerReport, backlog, busiest, pooled
+from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
@@ -24,8 +25,6 @@ from postroom.core.queues import registry
 from postroom.operate.events.audit import Entry
 from postroom.operate.health.listing import ListedQueue
 from postroom.operate.health.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
-
-from .problem import Problem, with_errors
 
 KEY_SAMPLE: Final = 200
 """The number of ready events whose keys are counted."""

@@ -11,6 +11,7 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import SCHEDULE_LATE
 from postroom.base.policy.error_groups import signature
 from postroom.base.policy.failures import MANY, since_success, together
+from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.consumer.schedule_publisher import Record, stream_of
@@ -20,8 +21,6 @@ from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
 from postroom.operate.health.check_texts import how_long
 from postroom.operate.health.listing import ListedQueue
-
-from .problem import Problem, with_errors
 
 PUBLISHER = "schedules"
 """The queue whose worker publishes the schedules that are stored in Django's database."""

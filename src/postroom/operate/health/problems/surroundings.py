@@ -9,6 +9,7 @@ from typing import Final
 from postroom.base.formatting import span
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import WorkerReport
+from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.finding import Hazard, low_disk
@@ -20,8 +21,6 @@ from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
 from postroom.operate.events.outbox import READ_TIMEOUT
-
-from .problem import Problem
 
 LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 """Seconds without a heartbeat, after which the live servers count as down."""
