@@ -17,9 +17,9 @@ from typing import IO
 import pytest
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.wire.message import Message
 from postroom.operate.health import prometheus
-from postroom.operate.health.problems import Problem
 from testbed.rabbit import free_ports
 from testbed.waiting import PATIENCE
 from tests import forked

@@ -1,15 +1,15 @@
-"""An entry of the list of problems."""
+"""A problem, as brokers and checks report it, and as the dashboard, alerts and metrics show it."""
 
 from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote
 
-from msgspec import Struct, structs
+from msgspec import Struct, field, structs
 
-from postroom.base.formatting import clipped, first_line
-from postroom.base.policy.checks import CheckState, Level
-from postroom.base.policy.failures import MAX_ERRORS
+from .formatting import clipped, first_line
+from .policy.checks import CheckState, Level
+from .policy.failures import MAX_ERRORS
 
 BACKLOGS: Final = frozenset({CheckState.BACKLOG_BURST, CheckState.BACKLOG_STEADY})
 
@@ -20,7 +20,9 @@ EXPECTED: Final = frozenset(
 
 
 class Problem(Struct, frozen=True):
-    """Something that is wrong now. Its texts may come from users, so escape them wherever you write them."""
+    """Something that is wrong now. Its texts may come from users, so escape them wherever you write them.
+
+    ``postroom check`` also lists the subjects that are fine, with the level ``OK``."""
 
     level: Level
     state: CheckState
@@ -29,8 +31,8 @@ class Problem(Struct, frozen=True):
     """The name of a queue, or words such as ``outbox of default``. It stays the same while the problem lasts."""
     what: str
     """One sentence with the cause, without a full stop. It contains nothing from payloads."""
-    next: str = ""
-    """The command that shows more or solves the problem."""
+    remedy: str = field(default="", name="next")
+    """The command that shows more or solves the problem. A consumer of release 92c4fb24 reads it as ``next``."""
     queue: str = ""
     """The queue that is affected, if it is a single one."""
     error: str = ""

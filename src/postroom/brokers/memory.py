@@ -15,6 +15,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.finding import Finding
 from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
@@ -22,7 +23,7 @@ from postroom.base.wire.reply import Reply
 from postroom.errors import BrokerError, Unsupported
 
 from .base import Broker, EventState, Figures, Found, MoveCallback, SweepAction
-from .finding import Finding, risk
+from .finding import risk
 from .pending import Pending
 from .polling import PollingReader
 from .questions import Answer, AnswerCallback, Question

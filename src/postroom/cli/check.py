@@ -15,12 +15,13 @@ from msgspec import structs
 
 from postroom.base.formatting import counted, span
 from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe, show
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.health import run_checks
-from postroom.operate.health.problems import Problem, ProblemFinder, not_checked, of_policies
-from postroom.operate.health.run_checks import CheckResult, Measure, Status, worst_first
+from postroom.operate.health.problems import ProblemFinder, not_checked, of_policies
+from postroom.operate.health.run_checks import CheckResult, Measure, worst_first
 from postroom.operate.import_application import load
 
 from .app_and_broker import broker_for, settings_for
@@ -108,7 +109,7 @@ def run(args: Any) -> int:
             _write(Path(args.cron), outcome.level, head)
         except OSError as error:
             why = f"the state cannot be written to {args.cron}: {error}"
-            outcome = CheckResult([Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
+            outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
             head, *details = _lines(args.what, outcome)
     show("\n".join([head, *details]))
     return outcome.level
@@ -125,7 +126,7 @@ def _outcome(args: Any) -> CheckResult:
     except PostroomError as error:
         why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
     about = args.what if args.what in own else run_checks.all_of(args.names)
-    return CheckResult([Status(level, state, about, why, "postroom doctor")], [])
+    return CheckResult([Problem(level, state, about, why, "postroom doctor")], [])
 
 
 def _of_queues(args: Any) -> CheckResult:
@@ -147,30 +148,26 @@ def _of_queues(args: Any) -> CheckResult:
         found = [each for each in found if not args.names or each.queue in ("", *args.names)]
         gaps = not_checked(broker, all_queues=not args.names)
         fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
-        return CheckResult([_status(each) for each in found], [Measure("problems", len(found))], fine)
+        return CheckResult(found, [Measure("problems", len(found))], fine)
     outcome = run_checks.of_queues(args.what, broker, args.names, listed, bounds)
     if args.what in FURTHER:
         found = [each for each in finder.of_queues(listed) if not args.names or each.queue in ("", *args.names)]
-        outcome.statuses = _with_problems(outcome.statuses, found, FURTHER[args.what])
+        _add_problems(outcome, found, FURTHER[args.what])
     return outcome
 
 
-def _with_problems(statuses: list[Status], found: list[Problem], further: set[CheckState]) -> list[Status]:
+def _add_problems(outcome: CheckResult, found: list[Problem], further: set[CheckState]) -> None:
     """Gives a check's statuses the causes that the list of problems knows, and adds the ``further`` states."""
     sentences = {(each.subject, each.state): each.sentence() for each in found}
-    added = [_status(each) for each in found if each.state in further]
-    replaced = {(each.queue, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
+    added = [each for each in found if each.state in further]
+    replaced = {(each.subject, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
     kept = []
-    for each in statuses:
-        if (each.queue, each.state) not in replaced and (each.level or all(it.queue != each.queue for it in added)):
-            cause = sentences.get((each.queue, each.state), "").removeprefix(each.what).lstrip(",;: ")
-            kept.append(structs.replace(each, cause=cause))
-    return [*kept, *added]
-
-
-def _status(problem: Problem) -> Status:
-    """Leaves out the values from payloads, because a monitoring system passes the text on."""
-    return Status(problem.level, problem.state, problem.subject, problem.sentence(), problem.next)
+    for each in outcome.statuses:
+        key = each.subject, each.state
+        if key not in replaced and (each.level or all(it.subject != each.subject for it in added)):
+            kept.append(each)
+            outcome.causes[each] = sentences.get(key, "").removeprefix(each.what).lstrip(",;: ")
+    outcome.statuses = [*kept, *added]
 
 
 def _of_outbox(args: Any) -> CheckResult:
@@ -192,7 +189,7 @@ def _of_live_servers(args: Any) -> CheckResult:
         load(current.app)
         if settings().live_secret is None:
             what = "not used, as there is no setting live_secret"
-            return CheckResult([Status(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
+            return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
     return run_checks.live(places or [("127.0.0.1", settings().live_port)])
 
 
@@ -217,7 +214,7 @@ def _forbidden_file() -> str | None:
 
 def _lines(what: str, outcome: CheckResult) -> list[str]:
     statuses = worst_first(outcome.statuses)
-    text = outcome.fine or counted(len({status.queue for status in statuses}), "queue")
+    text = outcome.fine or counted(len({status.subject for status in statuses}), "queue")
     if bad := [status for status in statuses if status.level]:
         others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
         text = f"{_sentence(bad[0])}{others}"
@@ -226,15 +223,16 @@ def _lines(what: str, outcome: CheckResult) -> list[str]:
     details = []
     for status in statuses:
         details.append(f"{status.level.name}: {_sentence(status)}")
-        if status.cause:
-            details.append(f"  {_one_line(status.cause)}")
+        if cause := outcome.causes.get(status):
+            details.append(f"  {_one_line(cause)}")
     return [f"{head} | {perfdata}" if perfdata else head, *details]
 
 
-def _sentence(status: Status) -> str:
-    text = f"{status.queue}: {status.what} [{status.state.value}]"
-    if status.next:
-        text += f"; next: {typed(status.next)}"
+def _sentence(status: Problem) -> str:
+    """Describes a status without the values from payloads, because a monitoring system passes the text on."""
+    text = f"{status.subject}: {status.sentence()} [{status.state.value}]"
+    if status.remedy:
+        text += f"; next: {typed(status.remedy)}"
     return _one_line(text)
 
 
@@ -274,7 +272,7 @@ def _read(path: Path, what: str, most: float) -> tuple[int, str]:
 
 
 def _old(what: str, why: str) -> tuple[int, str]:
-    status = Status(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
+    status = Problem(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
     return Level.UNKNOWN.value, f"POSTROOM {what.upper()} UNKNOWN - {_sentence(status)}"
 
 

@@ -3,8 +3,8 @@
 import sys
 from typing import Any
 
+from postroom.base.finding import Finding
 from postroom.base.text.printable import json_line, safe, safe_record
-from postroom.brokers.finding import Finding
 from postroom.operate.health.doctor import diagnose
 
 from .app_and_broker import settings_for
@@ -32,4 +32,4 @@ def _line(finding: Finding) -> str:
     if sys.stdout.isatty():
         level = f"\x1b[{COLOURS[finding.level]}m{level}\x1b[0m"
     line = f"{level} {safe(finding.about)}: {safe_record(finding.what)}"
-    return f"{line}\n         to fix it: {safe_record(typed(finding.mend))}" if finding.mend else line
+    return f"{line}\n         to fix it: {safe_record(typed(finding.remedy))}" if finding.remedy else line

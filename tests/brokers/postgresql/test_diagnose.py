@@ -13,11 +13,11 @@ pytestmark = pytest.mark.postgres
 
 
 def told(broker: Broker) -> str:
-    return "\n".join(f"{finding.level} {finding.what}; {finding.mend}" for finding in broker.diagnose())
+    return "\n".join(f"{finding.level} {finding.what}; {finding.remedy}" for finding in broker.diagnose())
 
 
 def hazards(broker: Broker) -> str:
-    return "\n".join(f"{each.level.name} {each.what}; {each.mend}" for each in broker.hazards())
+    return "\n".join(f"{each.level.name} {each.what}; {each.remedy}" for each in broker.hazards())
 
 
 def without_timeouts(site: PostgreSQL, **parameters: str) -> psycopg.Connection:

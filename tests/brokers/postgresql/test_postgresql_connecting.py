@@ -108,7 +108,7 @@ def _is_told(server: Postgres, database: str, role: str, statement: str) -> None
         broker.publish("q", messages(1), 0, 30)
     advice = re.search(statement, str(raised.value))
     assert advice is not None
-    assert [advice[1] in finding.mend for finding in broker.diagnose() if finding.about == "tables"] == [True]
+    assert [advice[1] in finding.remedy for finding in broker.diagnose() if finding.about == "tables"] == [True]
     for each in advice[1].split(";"):
         server.execute(each, database)
     broker.publish("q", messages(1), 0, 30)

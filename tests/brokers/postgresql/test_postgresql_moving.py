@@ -141,7 +141,7 @@ def test_a_move_by_logical_replication(site: PostgreSQL, queue: str, sequences: 
         site.server.restart_sequences(moved, after_rows=True)
     new = Site()
     new.url = site.server.address(moved)
-    behind = [finding.mend for finding in new.broker().diagnose() if "is behind its table" in finding.what]
+    behind = [finding.remedy for finding in new.broker().diagnose() if "is behind its table" in finding.what]
     if sequences == "start again":
         assert any(mend.startswith("SELECT setval('postroom.events_seq_seq', ") for mend in behind)
     broker, consumer = new.broker(), new.consumer()

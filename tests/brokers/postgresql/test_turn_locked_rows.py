@@ -289,4 +289,4 @@ def test_whoever_locks_a_row_that_consumers_share_is_named(
     if table == "subscriptions":
         scene.consumer.unsubscribe(scene.queue)
     remedy = f"SELECT pg_terminate_backend({scene.other.info.backend_pid})"
-    eventually(lambda: [each.mend for each in scene.broker.hazards()] == [remedy], scene.broker.hazards, SOON)
+    eventually(lambda: [each.remedy for each in scene.broker.hazards()] == [remedy], scene.broker.hazards, SOON)

@@ -105,7 +105,7 @@ class TestMissingQueues:
         (status,) = [
             each
             for each in of_queues("queues", broker, [], read(broker, []), declared_bounds).statuses
-            if each.queue == "old"
+            if each.subject == "old"
         ]
         assert status.what == "40 events came due while it did not exist, and wait for it and its consumer"
         Queue("good")

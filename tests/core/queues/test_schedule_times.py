@@ -210,4 +210,4 @@ def test_doctor_reports_a_doubt() -> None:
     declared("7d")
     runtime.override(app=None, broker="memory://")
     (found,) = [each for each in diagnose() if each.about.startswith("schedule ")]
-    assert (found.level, "Thursdays" in found.what, "0 0 * * thu" in found.mend) == ("warning", True, True)
+    assert (found.level, "Thursdays" in found.what, "0 0 * * thu" in found.remedy) == ("warning", True, True)

@@ -18,6 +18,7 @@ import trustme
 from msgspec.structs import replace
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
@@ -28,7 +29,6 @@ from postroom.operate.health import alerts
 from postroom.operate.health.alert_checker import Checker, Findings
 from postroom.operate.health.alert_incidents import HOUR, RESOLVE, Alert, Incident, compare
 from postroom.operate.health.alert_messages import AlertMessage, send
-from postroom.operate.health.problems import Problem
 from testbed.smtp import MailServer
 from testbed.waiting import PATIENCE, eventually
 from tests.core.consumer.stage import ROOT, Stage
@@ -36,7 +36,7 @@ from tests.core.consumer.stage import ROOT, Stage
 HASTY = """
 import os, sys
 from postroom.cli.main import main
-from postroom.operate import alerts
+from postroom.operate.health import alerts
 alerts.EVERY, alerts.ELECTION = 0.2, 1.0
 alerts.LEASE = float(os.environ.get("LEASE", 60))
 sys.exit(main())

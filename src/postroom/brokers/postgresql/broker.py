@@ -31,7 +31,8 @@ from .transactions import Transactions
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
 
-    from postroom.brokers.finding import Finding, Hazard
+    from postroom.base.finding import Finding
+    from postroom.base.problem import Problem
 
 PURGE_BATCH_SIZE: Final = 5000
 
@@ -83,7 +84,7 @@ class PostgreSQLBroker(TableBroker):
 
         return (yield from diagnose.server(self._server))
 
-    def hazards(self) -> "list[Hazard]":
+    def hazards(self) -> "list[Problem]":
         from . import diagnose
 
         with faults.as_broker_error(self._server):

@@ -8,9 +8,11 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Conninfo
 
+from postroom.base.finding import Finding
+from postroom.base.problem import Problem
 from postroom.base.system.disks import nearly_full
 from postroom.base.url import is_loopback
-from postroom.brokers.finding import Finding, Hazard, low_disk, no_writes, ok, problem, risk, warning
+from postroom.brokers.finding import low_disk, no_writes, risk
 from postroom.errors import PostroomError
 
 from . import faults, open_transactions, sequences, sweep
@@ -61,17 +63,19 @@ FROM pg_stat_all_tables WHERE schemaname = $1 AND n_dead_tup > $2 AND n_dead_tup
 
 def server(server: Server) -> Generator[Finding, None, bool]:
     """Yields findings about the server and the tables, without creating any. Returns whether they can be used."""
-    yield ok("versions", f"psycopg {psycopg.__version__}, libpq {psycopg.pq.version() // 10000}")
+    yield Finding.ok("versions", f"psycopg {psycopg.__version__}, libpq {psycopg.pq.version() // 10000}")
     started = time.monotonic()
     try:
         connection = Connection(server)
     except (psycopg.Error, PostroomError) as error:
-        yield problem("server", faults.explain(error, server), "is it running, and are host, port and login right?")
+        yield Finding.problem(
+            "server", faults.explain(error, server), "is it running, and are host, port and login right?"
+        )
         return False
     try:
         return (yield from _server(connection, 1000 * (time.monotonic() - started)))
     except psycopg.Error as error:
-        yield problem("server", faults.explain(error, server))
+        yield Finding.problem("server", faults.explain(error, server))
         return False
     finally:
         connection.close()
@@ -81,19 +85,21 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
     (row,) = connection.execute(_SERVER)
     version, number, replica, read_only, safe, vacuums, encoding, user, may_create, connected, most = row
     if number < OLDEST:
-        yield problem("server", f"PostgreSQL {version} is too old", "upgrade it to 14 or later")
+        yield Finding.problem("server", f"PostgreSQL {version} is too old", "upgrade it to 14 or later")
         return False
     if replica:
-        yield problem("server", "it is a replica, which cannot be written", "name the primary in the broker's URL")
+        yield Finding.problem(
+            "server", "it is a replica, which cannot be written", "name the primary in the broker's URL"
+        )
         return False
     if read_only:
-        yield problem(
+        yield Finding.problem(
             "server",
             "default_transaction_read_only is on, as during a move: publishes are refused, and consumers wait",
             "name the new server in the broker's URL, or turn the setting off for this database and role",
         )
         return False
-    yield ok("server", f"PostgreSQL {version} answers in {took:.0f} ms")
+    yield Finding.ok("server", f"PostgreSQL {version} answers in {took:.0f} ms")
     risks = (
         (not safe, "fsync is off: a crash of the machine can destroy the database", "ALTER SYSTEM RESET fsync"),
         (not vacuums, "autovacuum is off: the tables grow with each event", "ALTER SYSTEM RESET autovacuum"),
@@ -113,7 +119,7 @@ def _server(connection: Connection, took: float) -> Generator[Finding, None, boo
             "name the server itself in the URL of consumers",
         ),
     )
-    yield from (warning("server", what, mend) for found, what, mend in risks if found)
+    yield from (Finding.warning("server", what, remedy) for found, what, remedy in risks if found)
     return (yield from _tables(connection, user, may_create))
 
 
@@ -124,19 +130,19 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
     if not usable:
         ((there,),) = connection.execute("SELECT to_regnamespace($1) IS NOT NULL", (schema,))
         if there or may_create:
-            yield warning(
+            yield Finding.warning(
                 "tables",
                 f"the schema {server.schema} has none yet, so no consumer uses it and no queue was checked",
                 "the first use makes them; if consumers already run, give this command their settings",
             )
         else:
             create = f'CREATE SCHEMA {schema} AUTHORIZATION "{user}"'
-            yield problem(
+            yield Finding.problem(
                 "tables", f"this role may not make the schema {server.schema}", f"let an administrator run {create}"
             )
         return False
     if not all(usable.values()):
-        yield problem(
+        yield Finding.problem(
             "tables",
             f"this role may not use those in {server.schema}",
             f"let their owner run {faults.grants(server)}",
@@ -144,25 +150,25 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
         return False
     ((version,),) = connection.execute("SELECT max(number) FROM postroom.version")
     if version // GENERATION > VERSION // GENERATION:
-        yield problem(
+        yield Finding.problem(
             "tables", f"they were made by a newer Postroom ({version}, not {VERSION})", "upgrade Postroom here"
         )
         return False
-    yield ok("tables", f"the schema {server.schema} has them, version {version}")
+    yield Finding.ok("tables", f"the schema {server.schema} has them, version {version}")
     for sequence, target in connection.execute(sequences.BEHIND):
-        yield problem(
+        yield Finding.problem(
             "tables",
             f"the sequence {sequence} is behind its table, as after a move: new events would overtake older ones",
             f"SELECT setval('{sequence}', {target})",
         )
     for queue, number in sweep.unreachable(connection).items():
-        yield problem(
+        yield Finding.problem(
             "tables",
             f"{number:,} events of {queue} are out of every consumer's reach, as after a move or a partial restore",
             "start a consumer of that queue with this version of Postroom: it makes them ready within seconds",
         )
     for table, left, vacuumed in connection.execute(_LEFT, (server.schema, MAX_DEAD_ROWS)):
-        yield warning(
+        yield Finding.warning(
             "tables",
             f"{table} has {left:,} rows that are not in use (vacuumed: {vacuumed})",
             f"end old transactions, then  VACUUM {schema}.{table}",
@@ -170,7 +176,7 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
     return True
 
 
-def hazards(link: Link) -> list[Hazard]:
+def hazards(link: Link) -> list[Problem]:
     """Returns the server's hazards. Raises psycopg.Error and BrokerError if it cannot be read."""
     with link.use(PROBE_TIMEOUT) as connection:
         found = [*_disks(connection), *open_transactions.find(connection.execute)]
@@ -182,7 +188,7 @@ def hazards(link: Link) -> list[Hazard]:
     return found
 
 
-def _disks(connection: Connection) -> Iterator[Hazard]:
+def _disks(connection: Connection) -> Iterator[Problem]:
     """Checks the server's disks if it runs on this host. SQL has no function that returns the free space."""
     for data, tablespace, address in connection.execute(_FOLDERS):
         if address is None or is_loopback(address):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from postroom.base.policy.checks import CheckState, Level
-from postroom.brokers.finding import Hazard
+from postroom.base.problem import Problem
 
 IDLE_TRANSACTION: Final = 120.0
 """Seconds for which a transaction that has written, or that blocks others, may be idle."""
@@ -58,13 +58,13 @@ _NO_VACUUM: Final = "deleted rows are not vacuumed, so tables grow with each eve
 Query = Callable[[str], Sequence[Sequence[Any]]]
 
 
-def find(query: Query) -> list[Hazard]:
+def find(query: Query) -> list[Problem]:
     """Returns the oldest of the transactions that have been open for too long, or that block Postroom. Raises what
     ``query`` raises."""
     return [*_of_sessions(query), *_prepared(query)][:MAX_LISTED]
 
 
-def _of_sessions(query: Query) -> Iterator[Hazard]:
+def _of_sessions(query: Query) -> Iterator[Problem]:
     rows = query(_SESSIONS.format(seconds=min(IDLE_TRANSACTION, LONG_TRANSACTION), age=MAX_AGE, wait=LONG_WAIT))
     for pid, user, application, age, idle, last, holds_rows, blocked, written, stalls in rows:
         tables = (written or "").split()
@@ -79,13 +79,13 @@ def _of_sessions(query: Query) -> Iterator[Hazard]:
         if age is not None:
             masked = " ".join(_VALUE.sub("?", last).split())
             details.append(f"last query: {masked[:MAX_QUERY_LENGTH]}{'…' if len(masked) > MAX_QUERY_LENGTH else ''}")
-        yield Hazard(
+        yield Problem(
             Level.CRITICAL if blocked else Level.WARNING,
             CheckState.OPEN_TRANSACTION,
             f"database session {pid}",
             f"{what}: until it ends, {_effects(tables, holds_rows, blocked)} ({'; '.join(details)})",
             f"SELECT pg_terminate_backend({pid})",
-            None if age is None else time.time() - age,
+            since=None if age is None else time.time() - age,
         )
 
 
@@ -102,12 +102,12 @@ def _effects(tables: list[str], holds_rows: bool, blocked: int) -> str:
     return "; ".join(effects) or "migrations of the tables that it has read must wait"
 
 
-def _prepared(query: Query) -> Iterator[Hazard]:
+def _prepared(query: Query) -> Iterator[Problem]:
     for name, quoted, age in query(_PREPARED.format(seconds=LONG_TRANSACTION)):
         subject = f"prepared transaction {name}"
         what = f"the {subject} has kept a transaction open for {_minutes(age)}: until it ends, {_NO_VACUUM}"
-        mend = f"ROLLBACK PREPARED {quoted}"
-        yield Hazard(Level.WARNING, CheckState.OPEN_TRANSACTION, subject, what, mend, time.time() - age)
+        remedy = f"ROLLBACK PREPARED {quoted}"
+        yield Problem(Level.WARNING, CheckState.OPEN_TRANSACTION, subject, what, remedy, since=time.time() - age)
 
 
 def _minutes(seconds: float | None) -> str:

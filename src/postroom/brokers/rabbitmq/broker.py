@@ -40,7 +40,8 @@ from .rotation import CarefulReader
 from .sender import Sender
 
 if TYPE_CHECKING:
-    from postroom.brokers.finding import Finding, Hazard
+    from postroom.base.finding import Finding
+    from postroom.base.problem import Problem
 
     from .management import Management
 
@@ -229,7 +230,7 @@ class RabbitMQBroker(Broker):
         yield from diagnose.leaders(names, self._request)
         return True
 
-    def hazards(self) -> "list[Hazard]":
+    def hazards(self) -> "list[Problem]":
         from . import diagnose, policies
 
         return [*(self._ask_management(policies.hazards) or []), *self._request(diagnose.hazards)]

@@ -8,9 +8,11 @@ from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
+from postroom.base.finding import Finding
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.url import is_loopback
-from postroom.brokers.finding import Finding, Hazard, no_writes, ok, problem, risk, warning
+from postroom.brokers.finding import no_writes, risk
 from postroom.errors import BrokerError, SettingsError
 
 from . import address, adopted, control, delays, policies, probes, topology
@@ -30,21 +32,21 @@ MIN_VERSION = (3, 10)
 
 def hosts(broker: address.Address) -> Iterator[Finding]:
     """Checks that each host answers and is recent enough. Reading the version needs no login."""
-    yield ok("versions", f"pika {version('pika')}")
+    yield Finding.ok("versions", f"pika {version('pika')}")
     for host, port in broker.hosts:
         about = f"host {host}:{port}"
         started = time.monotonic()
         try:
             server = control.run(partial(reach, host, port, broker), _version)
         except (BrokerError, SettingsError) as error:
-            level = problem if len(broker.hosts) == 1 else warning
+            level = Finding.problem if len(broker.hosts) == 1 else Finding.warning
             yield level(about, f"no RabbitMQ answers: {error}", "is it running, and are host, port and scheme right?")
             continue
         took = 1000 * (time.monotonic() - started)
         if (parse_version(server) or MIN_VERSION) < MIN_VERSION:
-            yield problem(about, f"RabbitMQ {server} is too old", "upgrade it to 3.10 or later")
+            yield Finding.problem(about, f"RabbitMQ {server} is too old", "upgrade it to 3.10 or later")
         else:
-            yield ok(about, f"RabbitMQ {server} answers in {took:.0f} ms")
+            yield Finding.ok(about, f"RabbitMQ {server} answers in {took:.0f} ms")
 
 
 async def _version(connection: Connection) -> str:
@@ -82,7 +84,7 @@ def weaker_promises(queue: str, form: str) -> Finding:
             " of the queue; other programs that read the queue do not"
         )
     if_empty = "--if-empty " if form == adopted.CLASSIC else ""  # quorum queues do not support it
-    return warning(
+    return Finding.warning(
         f"queue {queue}",
         weaker,
         "when only Postroom uses it and it is empty, stop its publishers and workers, run rabbitmqctl delete_queue"
@@ -94,7 +96,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
     """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
-        yield warning(
+        yield Finding.warning(
             "policies",
             "they are unknown, because AMQP does not show them; message-ttl, max-length or expires on Postroom's"
             " queues lose events, dead-letter-routing-key their retries",
@@ -107,9 +109,9 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
         harmful = list(policies.findings(api))
         exchanges = api.rows("exchanges", "name,policy")
     except BrokerError as error:
-        yield problem("management", str(error))
+        yield Finding.problem("management", str(error))
         return
-    yield ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
+    yield Finding.ok("management", f"{api.url} tells of {len(queues)} queues of Postroom's")
     for queue in queues:
         for declaration in (topology.main_queue(queue), topology.dead_queue(queue)):
             if declaration.name in declared and declaration.name not in foreign:
@@ -122,7 +124,7 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
         ours = name in (topology.EXCHANGE, delays.DUE) or name.startswith(delays.LADDER)
         if ours and policy and policy not in reported:
             reported.add(policy)
-            yield warning(
+            yield Finding.warning(
                 f"exchange {name}",
                 f"the policy {policy!r} applies to it: with an alternate-exchange, events for a missing queue count"
                 " as published",
@@ -143,7 +145,7 @@ def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[N
                 "start the RabbitMQ nodes that are down; if none is, delete the queue, and Postroom makes it again:"
                 " what was in it is lost"
             )
-            yield problem(f"queue {queue}", str(error), remedy)
+            yield Finding.problem(f"queue {queue}", str(error), remedy)
 
 
 async def _take_from_idle(connection: Connection, queue: str) -> None:
@@ -157,8 +159,8 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
         await (await Browser.on(connection, queue, 1)).channel.close()
 
 
-async def hazards(connection: Connection) -> list[Hazard]:
-    """Returns the hazards that AMQP reveals. Leaves out what this account may not find out."""
+async def hazards(connection: Connection) -> list[Problem]:
+    """Returns the problems that AMQP reveals. Leaves out what this account may not find out."""
     if await _has_alarm(connection):
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
     with suppress(BrokerError):
@@ -171,7 +173,7 @@ async def hazards(connection: Connection) -> list[Hazard]:
                 f" a probe within {probes.TIMEOUT:.0f} s; usually one queue has reached a policy's max-length and"
                 " refuses its due events, or a policy sets dead-letter-routing-key"
             )
-            return [Hazard(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
+            return [Problem(Level.WARNING, CheckState.DELAYS_BLOCKED, "delay queues", what, "postroom queues")]
     return []
 
 
@@ -209,7 +211,7 @@ def risks(broker: address.Address) -> Iterator[tuple[str, Finding]]:
 def _differences(declaration: Declaration, wanted: dict[str, Any], found: dict[str, Any]) -> Iterator[Finding]:
     for name in sorted(wanted.keys() | found.keys()):
         if wanted.get(name) != found.get(name):
-            yield warning(
+            yield Finding.warning(
                 f"queue {declaration.name}",
                 f"it is declared otherwise: its {name} is {_shown(found, name)}, not {_shown(wanted, name)}",
                 HOW_TO_REPLACE,

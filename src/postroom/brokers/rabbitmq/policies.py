@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
+from postroom.base.finding import Finding
 from postroom.base.policy.checks import CheckState, Level
-from postroom.brokers.finding import Finding, Hazard, warning
+from postroom.base.problem import Problem
 
 from . import adopted, delays, topology
 from .subscription import DEFAULT_TIMEOUT
@@ -150,12 +151,12 @@ class Harm(Struct, frozen=True):
 def findings(api: "Management") -> Iterator[Finding]:
     """Yields the doctor's warnings about all policies and limits that can do harm. Raises BrokerError."""
     for harm in _harms(api, lambda rule, value, row: rule.applies(value, row)):
-        yield warning(*harm.describe(), REMEDY)
+        yield Finding.warning(*harm.describe(), REMEDY)
     for key, (used, limit) in api.limits().items():
-        yield warning("virtual host", _limit_text(key, used, limit), "postroom help harmful-policy")
+        yield Finding.warning("virtual host", _limit_text(key, used, limit), "postroom help harmful-policy")
 
 
-def hazards(api: "Management") -> list[Hazard]:
+def hazards(api: "Management") -> list[Problem]:
     """Returns the policies and limits that endanger events now. Raises BrokerError."""
     found = []
     for harm in _harms(api, lambda rule, value, row: rule.applies(value, row) and rule.is_problem(value, row)):
@@ -168,8 +169,8 @@ def hazards(api: "Management") -> list[Hazard]:
     return found
 
 
-def hazard(subject: str, what: str) -> Hazard:
-    return Hazard(Level.WARNING, CheckState.HARMFUL_POLICY, subject, what, "postroom help harmful-policy")
+def hazard(subject: str, what: str) -> Problem:
+    return Problem(Level.WARNING, CheckState.HARMFUL_POLICY, subject, what, "postroom help harmful-policy")
 
 
 def _limit_text(key: str, used: int, limit: int) -> str:

@@ -41,7 +41,8 @@ from .statements import (
 if TYPE_CHECKING:
     import asyncio  # a process that only publishes does not need these
 
-    from postroom.brokers.finding import Finding, Hazard
+    from postroom.base.finding import Finding
+    from postroom.base.problem import Problem
 
     from .replies import Replies
 
@@ -100,7 +101,7 @@ class SQLiteBroker(TableBroker):
 
         return (yield from diagnose.file(Path(self.path)))
 
-    def hazards(self) -> "list[Hazard]":
+    def hazards(self) -> "list[Problem]":
         from . import diagnose
 
         self._rows("SELECT 1 FROM queues LIMIT 1")  # a file that cannot be read is no matter of writes

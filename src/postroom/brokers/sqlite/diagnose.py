@@ -8,9 +8,11 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from postroom.base.finding import Finding
+from postroom.base.problem import Problem
 from postroom.base.system.disks import nearly_full
 from postroom.brokers import mounts
-from postroom.brokers.finding import Finding, Hazard, low_disk, no_writes, ok, problem, warning
+from postroom.brokers.finding import low_disk, no_writes
 
 from . import faults
 from .connection import Handle
@@ -29,42 +31,42 @@ IN_MEMORY = ("tmpfs", "ramfs")
 
 def file(path: Path) -> Generator[Finding, None, bool]:
     """Yields findings about the file and its folder. Returns whether the file exists and can be used."""
-    yield ok("versions", f"SQLite {sqlite3.sqlite_version}")
+    yield Finding.ok("versions", f"SQLite {sqlite3.sqlite_version}")
     folder = path.parent
     if not folder.is_dir():
-        yield problem(
+        yield Finding.problem(
             "file", f"the folder {folder} does not exist", f"mkdir -p {folder}, or correct the broker's URL"
         )
         return False
     if trouble := mounts.trouble(str(path)):
-        yield problem("file", trouble)
+        yield Finding.problem("file", trouble)
         return False
     yield from _file_system(folder)
     if {"site-packages", "dist-packages"} & set(folder.parts):
-        yield warning(
+        yield Finding.warning(
             "file",
             f"{folder} holds installed packages; the file is deleted with them, and its events are lost",
             "set the broker to a file among your data, or to PostgreSQL",
         )
     if not os.access(folder, os.W_OK | os.X_OK):
-        yield problem(
+        yield Finding.problem(
             "file", f"this user cannot write to {folder}", "give it access: SQLite makes files beside its own"
         )
     if not path.exists():
         for disk in nearly_full([str(folder)]):  # the list of problems has it once the file exists
-            yield (problem if disk.critical else warning)("file", disk.describe(), "make room")
-        yield warning(
+            yield (Finding.problem if disk.critical else Finding.warning)("file", disk.describe(), "make room")
+        yield Finding.warning(
             "file",
             f"{path} does not exist yet, so no consumer uses it and no queue was checked",
             "the first use makes it; if consumers already run, give this command their setting broker",
         )
         return False
     if not os.access(path, os.R_OK | os.W_OK):
-        yield problem("file", f"this user cannot read and write {path}", f"ls -l {path}; consumers need both")
+        yield Finding.problem("file", f"this user cannot read and write {path}", f"ls -l {path}; consumers need both")
     if path.stat().st_mode & 0o007:
-        yield warning("file", f"every user of this machine may open {path}", f"chmod o= {path}")
+        yield Finding.warning("file", f"every user of this machine may open {path}", f"chmod o= {path}")
     if path.stat().st_nlink > 1:
-        yield warning(
+        yield Finding.warning(
             "file",
             f"{path} has other names too (hard links); events are lost if two processes use different ones",
             f"find the others with  find / -xdev -samefile {path}  and delete them",
@@ -77,29 +79,33 @@ def _file_system(folder: Path) -> Iterator[Finding]:
     place = mounts.place(str(folder))
     kind = "" if place is None else place.kind
     if kind.startswith(NETWORKED):
-        yield problem("file", f"{folder} is on a network file system ({kind})", "put the file on a local disk")
+        yield Finding.problem(
+            "file", f"{folder} is on a network file system ({kind})", "put the file on a local disk"
+        )
     elif kind.startswith(OF_HOST):
-        yield warning(
+        yield Finding.warning(
             "file",
             f"{folder} belongs to the host of this virtual machine ({kind}); events are lost if processes on both "
             "sides use the file",
             "put the file on a disk of the virtual machine, with Docker into a volume",
         )
     elif kind == "overlay":
-        yield warning(
+        yield Finding.warning(
             "file",
             f"{folder} belongs to this container: others do not see the file, and it is deleted with the container",
             "mount a folder there, or a volume",
         )
     elif kind in IN_MEMORY:
-        yield warning("file", f"{folder} is in memory ({kind}); a restart deletes the file", "put it on a disk")
+        yield Finding.warning(
+            "file", f"{folder} is in memory ({kind}); a restart deletes the file", "put it on a disk"
+        )
 
 
 def _content(path: Path) -> Iterator[Finding]:
     try:
         connection = sqlite3.connect(f"file:{quote(str(path))}?mode=ro", uri=True, timeout=5)
     except sqlite3.Error as error:
-        yield problem("file", f"{path} cannot be opened: {error}")
+        yield Finding.problem("file", f"{path} cannot be opened: {error}")
         return
     deadline = time.monotonic() + CHECK_TIMEOUT
     connection.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
@@ -108,34 +114,38 @@ def _content(path: Path) -> Iterator[Finding]:
         result = [row[0] for row in connection.execute("PRAGMA quick_check(3)").fetchall()]
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:
-            yield ok("file", f"{path} is too large to be checked whole in {CHECK_TIMEOUT:.0f} s; so far it is sound")
+            yield Finding.ok(
+                "file", f"{path} is too large to be checked whole in {CHECK_TIMEOUT:.0f} s; so far it is sound"
+            )
         else:
-            yield problem("file", f"{path} cannot be checked: {error}")
+            yield Finding.problem("file", f"{path} cannot be checked: {error}")
         return
     except sqlite3.DatabaseError as error:
         result, mode = [str(error)], "wal"
     finally:
         connection.close()
     if result != ["ok"]:
-        yield problem(
+        yield Finding.problem(
             "file",
             f"{path} is damaged: {'; '.join(result)}",
             f'stop all processes, keep a copy, restore a backup or run sqlite3 "{path}" .recover',
         )
     elif mode != "wal":
-        yield warning("file", f"{path} is in journal mode {mode}, not wal", "let Postroom make the file itself")
+        yield Finding.warning(
+            "file", f"{path} is in journal mode {mode}, not wal", "let Postroom make the file itself"
+        )
     else:
-        yield ok("file", f"{path} is sound, {path.stat().st_size >> 10:,} KiB")
+        yield Finding.ok("file", f"{path} is sound, {path.stat().st_size >> 10:,} KiB")
     log = Path(f"{path}-wal")
     if log.exists() and log.stat().st_size > LARGE_LOG:
-        yield warning(
+        yield Finding.warning(
             "file",
             f"{log} has grown to {log.stat().st_size >> 20:,} MiB",
             f"some process reads for long: lsof {path}",
         )
 
 
-def hazards(handle: Handle) -> list[Hazard]:
+def hazards(handle: Handle) -> list[Problem]:
     """Checks the file's disk, and that an event could be written. A forgotten transaction keeps the file locked."""
     found = [low_disk(disk, "the broker's file") for disk in nearly_full([str(Path(handle.path).parent)])]
     deadline = time.monotonic() + handle.timeout

@@ -13,12 +13,12 @@ from msgspec import Struct, structs
 
 from postroom.base.formatting import UNKNOWN, count, counted, span
 from postroom.base.policy.checks import CheckState
+from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.core.consumer.metrics_records import Outcomes
 from postroom.core.runtime.runtime import settings as current_settings
 from postroom.operate.health.listing import NOT_MADE, ListedQueue
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import Problem
 
 from .chart import failed, finished, mean_duration, short_span, sparkline, sum_of
 from .page import may_see_payloads, shown
@@ -166,7 +166,7 @@ def _problem_row(problem: Problem, user: Any) -> dict[str, Any]:
         "errors": list(dict.fromkeys(shown(each, payloads) for each in errors[:MAX_ERRORS])),
         "more_errors": len(errors) > MAX_ERRORS,
         "address": reverse("postroom:queues") + problem.path if problem.path else "",
-        "command": _as_typed(problem.next),
+        "command": _as_typed(problem.remedy),
     }
 
 

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.core.consumer.application_process import ApplicationProcess, serve
 from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
@@ -19,7 +20,7 @@ from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.import_application import load, what_and_where
 
-from .problems import Problem, ProblemFinder
+from .problems import ProblemFinder
 
 TIMEOUT: Final = 90.0
 """Seconds for a check, including the import of the application."""

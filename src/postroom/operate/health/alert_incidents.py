@@ -9,9 +9,9 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 
 from .alert_checker import CHECKER
-from .problems import Problem
 
 CONFIRM: Final = 3
 """The number of checks in a row that must find a problem, because a restart is no incident."""

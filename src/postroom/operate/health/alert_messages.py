@@ -83,7 +83,7 @@ class AlertMessage(Struct):
             "reason": alert.reason.value,
             "error": safe(problem.error),
             "count": problem.count,
-            "next": safe(problem.next),
+            "next": safe(problem.remedy),
             "url": self._url(problem.path),
         }
 

@@ -27,6 +27,7 @@ from msgspec import Struct
 
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
@@ -36,7 +37,6 @@ from postroom.errors import PostroomError
 from .alert_checker import Checker, Findings
 from .alert_incidents import NOTHING_KNOWN, Incident, compare
 from .alert_messages import AlertMessage, send
-from .problems import Problem
 
 log = logging.getLogger("postroom")
 

@@ -8,15 +8,16 @@ from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
 
+from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, Level, letters, working
 from postroom.base.policy.report import stranger
+from postroom.base.problem import Problem
 from postroom.base.settings import DJANGO, SETTINGS, Settings
 from postroom.base.url import masked
 from postroom.base.wire.decodable import trouble
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import Finding, ok, problem, warning
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
 from postroom.core.queues.schedule_doubts import doubt
@@ -31,7 +32,7 @@ from postroom.operate.queue_names import known
 
 from .check_texts import SHARED_NEXT, how_long, shared_with
 from .listing import ListedQueue, in_broker
-from .problems import Problem, ProblemFinder, not_checked
+from .problems import ProblemFinder, not_checked
 from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, is_abandoned, judged
 
 SLOW = 2.0  # seconds for an answer of the broker
@@ -41,21 +42,21 @@ OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABA
 
 def diagnose() -> Iterator[Finding]:
     """Yields the findings of all checks. Ends early if a problem makes the remaining ones impossible."""
-    yield ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
+    yield Finding.ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
     try:
         app = runtime.current().configuration.app()
         if app is None:
-            yield warning(
+            yield Finding.warning(
                 "application",
                 "none is named, so only the broker is checked",
                 "name it with --app MODULE or POSTROOM_APP",
             )
         else:
             load(app)
-            yield ok("application", f"{app} is imported")
+            yield Finding.ok("application", f"{app} is imported")
         current = settings()
     except PostroomError as error:
-        yield problem("application", str(error))
+        yield Finding.problem("application", str(error))
         return
     yield from _settings(current)
     yield from _schedules()
@@ -63,9 +64,9 @@ def diagnose() -> Iterator[Finding]:
         for outbox in look(sources()):
             yield _outbox(outbox, about := f"outbox {outbox.name}")
             if outbox.risk and not outbox.error:
-                yield Finding("warning", about, outbox.risk)
+                yield Finding.warning(about, outbox.risk)
     except PostroomError as error:
-        yield problem("outbox", str(error), "correct the setting outbox")
+        yield Finding.problem("outbox", str(error), "correct the setting outbox")
     yield from _left_behind(current)
     yield from _broker(current)
 
@@ -76,11 +77,11 @@ def _settings(current: Settings) -> Iterator[Finding]:
             continue  # there are no live events
         value = getattr(current, name)
         if value not in (None, DJANGO):  # manage.py sets the application "django"
-            yield ok("settings", f"{name} = {current.shown(name)} from {current.sources[name]}")
+            yield Finding.ok("settings", f"{name} = {current.shown(name)} from {current.sources[name]}")
     if unused := unused_broker.warning(current):
-        yield Finding("warning", "settings", unused)
+        yield Finding.warning("settings", unused)
     elif current.sources["broker"] == current.sources["base_dir"] == "default":
-        yield warning(
+        yield Finding.warning(
             "settings",
             "no setting names the broker, so a program that starts in another folder uses another file",
             'configure(broker="sqlite:///postroom.db") in your application: it means the folder of that module',
@@ -93,14 +94,14 @@ def _settings(current: Settings) -> Iterator[Finding]:
 def _schedules() -> Iterator[Finding]:
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None and (found := doubt(assignment.schedule)):
-            yield warning(f"schedule {name}", found.what, found.advice)
+            yield Finding.warning(f"schedule {name}", found.what, found.advice)
 
 
 def password_in_url(current: Settings) -> Finding | None:
     """Warns about a password in the broker's URL, because settings are printed and kept in version control."""
     if current.secrets is not None or current.database is not None or masked(current.broker) == current.broker:
         return None
-    return warning(
+    return Finding.warning(
         "settings",
         f"the broker's password stands in its URL, from {current.sources['broker']}",
         "put it into a file of its own and name that in the setting secrets",
@@ -115,21 +116,25 @@ def secrets_file(current: Settings) -> Finding | None:
     try:
         mode = path.stat().st_mode
     except OSError as error:
-        return problem("settings", f"the secrets file cannot be read: {error}", "create it, or correct the setting")
+        return Finding.problem(
+            "settings", f"the secrets file cannot be read: {error}", "create it, or correct the setting"
+        )
     if not mode & 0o007:
         return None
-    return warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
+    return Finding.warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
 
 
 def _outbox(outbox: Outbox, about: str) -> Finding:
     if outbox.make:
-        return problem(about, "its tables are missing, so publishing in a transaction fails", outbox.make)
+        return Finding.problem(about, "its tables are missing, so publishing in a transaction fails", outbox.make)
     if outbox.error:
-        return problem(about, outbox.error, "" if outbox.risk else "start the database, or correct its settings")
+        return Finding.problem(
+            about, outbox.error, "" if outbox.risk else "start the database, or correct its settings"
+        )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
     what = "nothing waits" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
     severity = checks.outbox(age, outbox.relays, LATE).level
-    level = problem if severity is Level.CRITICAL else warning
+    level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
         return level(about, what, "postroom process_queue: consumers publish it; if one runs, its log says why not")
     if outbox.relays == 0:
@@ -138,7 +143,7 @@ def _outbox(outbox: Outbox, about: str) -> Finding:
     if severity is not Level.OK:
         late = f"{what}, although {counted(outbox.relays, 'relay')} run"
         return level(about, late, "usually the broker does not accept it: the relay's log says why")
-    return ok(about, f"{what}, {counted(outbox.relays, 'relay')}")
+    return Finding.ok(about, f"{what}, {counted(outbox.relays, 'relay')}")
 
 
 def _left_behind(current: Settings) -> Iterator[Finding]:
@@ -162,7 +167,7 @@ def _left_behind(current: Settings) -> Iterator[Finding]:
         letters = sum(each.dead for each in figures)
         if events or letters:
             what = f"{counted(events)} and {counted(letters, 'dead letter')} are left in {url}"
-            yield warning(
+            yield Finding.warning(
                 "broker",
                 f"{what}, which this application does not use",
                 f"postroom move --from {url}, unless it is a copy",
@@ -178,22 +183,22 @@ def _broker(current: Settings) -> Iterator[Finding]:
         started = time.monotonic()
         delayed = broker.delayed()
     except PostroomError as error:
-        yield problem("broker", str(error))
+        yield Finding.problem("broker", str(error))
         yield from of_extensions(None)
         return
     took = time.monotonic() - started
     if took > SLOW:
-        yield warning("broker", f"{broker.url} took {took:.1f} s to answer", "look at its load")
+        yield Finding.warning("broker", f"{broker.url} took {took:.1f} s to answer", "look at its load")
     else:
-        yield ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
+        yield Finding.ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
     try:
         yield from of_extensions(broker)
         yield from queues(broker)
     except PostroomError as error:
-        yield problem("queues", str(error))
+        yield Finding.problem("queues", str(error))
     finally:
         broker.close()
-    yield ok("queues", f"{delayed:,} delayed")
+    yield Finding.ok("queues", f"{delayed:,} delayed")
 
 
 def of_extensions(broker: Broker | None) -> Iterator[Finding]:
@@ -206,7 +211,9 @@ def queues(broker: Broker) -> Iterator[Finding]:
     """Checks every queue that is declared or exists, and yields the list of problems. Raises BrokerError."""
     names = known(broker)
     if not names:
-        yield warning("queues", "none is declared and none is known to exist", "name the application with --app")
+        yield Finding.warning(
+            "queues", "none is declared and none is known to exist", "name the application with --app"
+        )
     listed = in_broker(broker, names, starting=registry.assignments())
     found = [each for each in ProblemFinder(broker).find(listed) if not _is_reported(each)]
     for state in listed.queues:
@@ -217,7 +224,7 @@ def queues(broker: Broker) -> Iterator[Finding]:
             yield from _without_problem(state)
     yield from (_finding(each, None) for each in found if each.subject not in names)
     if registry.queues() and (gaps := not_checked(broker)):  # without an application, ``diagnose`` has warned
-        yield ok("queues", gaps)
+        yield Finding.ok("queues", gaps)
 
 
 def _is_reported(found: Problem) -> bool:
@@ -238,8 +245,8 @@ def _finding(found: Problem, state: ListedQueue | None) -> Finding:
         )
         is_foreign = not (state.queue in registry.assignments() or state.error or is_abandoned(state.figures))
         is_grave &= not (idle or is_foreign)
-    remedy = f"postroom help {found.state.value}" if found.next == "postroom doctor" else found.next
-    return (problem if is_grave else warning)(about, found.sentence(private=True), remedy)
+    remedy = f"postroom help {found.state.value}" if found.remedy == "postroom doctor" else found.remedy
+    return (Finding.problem if is_grave else Finding.warning)(about, found.sentence(private=True), remedy)
 
 
 def _declared(state: ListedQueue) -> Iterator[Finding]:
@@ -248,33 +255,33 @@ def _declared(state: ListedQueue) -> Iterator[Finding]:
     if not declared:
         return
     if name not in declared:
-        yield warning(
+        yield Finding.warning(
             about, "it exists, and is not declared", "declare it again, unless it belongs to another application"
         )
         return
     if name not in registry.assignments():
         what = "no worker of this application is assigned to it"
-        yield warning(about, what, f'@assign_queue("{name}"), unless another program consumes it')
+        yield Finding.warning(about, what, f'@assign_queue("{name}"), unless another program consumes it')
     if undecodable := trouble(declared[name].payload):
-        yield problem(about, undecodable, "change its payload type")
+        yield Finding.problem(about, undecodable, "change its payload type")
 
 
 def _without_problem(state: ListedQueue) -> Iterator[Finding]:
     """Yields the findings about a queue that is not in the list of problems, as one without a worker."""
     about, figures = f"queue {state.queue}", state.figures
     if state.error is not None:
-        yield problem(about, state.error)
+        yield Finding.problem(about, state.error)
         return
     found = judged(state, (working, letters), declared_bounds(state.queue))
     # Another program's consumers answer no questions, so nothing else is known.
     if found := [each for each in found if each.state in (CheckState.PAUSED, CheckState.DEAD_LETTERS)]:
-        yield from (warning(about, each.what, each.next) for each in found)
+        yield from (Finding.warning(about, each.what, each.remedy) for each in found)
         return
     if state.queue in registry.assignments() and (other := stranger(state.reports, packages())):
-        yield warning(about, shared_with(other), SHARED_NEXT)
+        yield Finding.warning(about, shared_with(other), SHARED_NEXT)
         return
     if figures is None:
-        yield ok(about, "it does not exist yet; the first publish or worker creates it")
+        yield Finding.ok(about, "it does not exist yet; the first publish or worker creates it")
     else:
         at_work = f", {how_long(state.running)}" if state.running else ""
-        yield ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")
+        yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")

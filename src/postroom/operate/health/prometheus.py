@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Final
 
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker, Figures
 from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
@@ -16,7 +17,7 @@ from postroom.operate.events.outbox import Outbox
 from . import run_checks
 from .listing import ListedQueue, Listing, listing, with_flows
 from .metrics import MetricsReader
-from .problems import Problem, ProblemFinder
+from .problems import ProblemFinder
 
 KIND: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""

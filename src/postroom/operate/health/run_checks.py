@@ -11,6 +11,7 @@ from msgspec import Struct, structs
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.base.problem import Problem
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
@@ -37,18 +38,6 @@ BoundsOf = Callable[[str], Bounds]
 """Returns the bounds of a queue."""
 
 
-class Status(Struct, frozen=True):
-    """The state of one queue, outbox or live server. ``next``: the command that shows more or solves the problem.
-    ``cause``: what the list of problems adds to ``what``."""
-
-    level: Level
-    state: CheckState
-    queue: str
-    what: str
-    next: str = ""
-    cause: str = ""
-
-
 class Measure(Struct, frozen=True):
     """A metric for graphs. ``bounds``: its thresholds for a warning, and for critical."""
 
@@ -59,11 +48,14 @@ class Measure(Struct, frozen=True):
 
 
 class CheckResult(Struct):
-    """The result of a check. ``fine``: the summary if everything is OK; by default the number of queues."""
+    """The result of a check. ``statuses``: the state of each queue, outbox or live server, even if it is OK.
+    ``fine``: the summary if everything is OK; by default the number of queues. ``causes``: what the list of problems
+    adds to a status."""
 
-    statuses: list[Status]
+    statuses: list[Problem]
     measures: list[Measure]
     fine: str = ""
+    causes: dict[Problem, str] = {}
 
     @property
     def level(self) -> Level:
@@ -110,20 +102,20 @@ def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bou
         bounds = bounds_of(state.queue)
         for status in judged(state, JUDGES[what], bounds):
             if listed.silenced and status.state is CheckState.NO_ANSWER:
-                status = Status(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
+                status = Problem(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
             if status.state is CheckState.NO_CONSUMERS and not queues and assigned and state.queue not in assigned:
-                status = structs.replace(status, level=level_without_worker(state), next=WITHOUT_WORKER_NEXT)
+                status = structs.replace(status, level=level_without_worker(state), remedy=WITHOUT_WORKER_NEXT)
             outcome.statuses.append(status)
         if state.figures is not None:
             outcome.measures += _measures(what, state, state.figures, bounds)
     missing = {state.queue for state in listed.queues if state.figures is None}
     for queue, count in broker.without_queue().items():
         if queue not in missing and (not queues or queue in queues):
-            outcome.statuses.append(Status(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+            outcome.statuses.append(Problem(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
     if not outcome.statuses:
         nothing = "none is declared and the broker has none"
         outcome.statuses.append(
-            Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+            Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
         )
     return outcome
 
@@ -137,14 +129,14 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
 }
 
 
-def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Status]:
+def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Problem]:
     """Returns a queue's status from the first judge, and from each further judge that finds a problem."""
     if state.error is not None:
-        return [Status(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
+        return [Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
         what = "it does not exist in the broker, so nobody consumes it"
         command = f"postroom process_queue --queue {state.queue}"
-        return [Status(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
+        return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]
     figures = state.figures
@@ -155,7 +147,7 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
         what, command = describe(state.queue, seen, each, bounds)
         if state.waiting_flows and each is first:
             what += f"; {counted(state.waiting_flows, 'waiting flow')}"
-        statuses.append(Status(each.level, each.state, state.queue, what, command if each.level else ""))
+        statuses.append(Problem(each.level, each.state, state.queue, what, command if each.level else ""))
     return statuses
 
 
@@ -187,7 +179,7 @@ def all_of(queues: list[str]) -> str:
     return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
 
 
-def worst_first(statuses: Iterable[Status]) -> list[Status]:
+def worst_first(statuses: Iterable[Problem]) -> list[Problem]:
     return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
 
 
@@ -221,28 +213,28 @@ def live(places: list[tuple[str, int]]) -> CheckResult:
             connected = int(json.loads(answer.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
             what = f"it does not answer as one ({error or type(error).__name__})"
-            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
+            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
             continue
         finally:
             connection.close()
         if answer.status == 503:
             what = "it has lost the broker, and tries to reconnect"
-            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
+            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
         else:
-            outcome.statuses.append(Status(Level.OK, CheckState.FINE, about, counted(connected, "client")))
+            outcome.statuses.append(Problem(Level.OK, CheckState.FINE, about, counted(connected, "client")))
         outcome.measures.append(Measure(f"{host}:{port} clients", connected))
         clients += connected
     outcome.fine = counted(clients, "client")
     return outcome
 
 
-def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Status]:
+def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Problem]:
     about = f"outbox of {outbox.name}"
     if outbox.error:
         level, state = (
             (Level.WARNING, CheckState.NO_TABLES) if outbox.make else (Level.CRITICAL, CheckState.NO_DATABASE)
         )
-        yield Status(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
+        yield Problem(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
         return
     waiting = [each for name, each in outbox.waiting.items() if not queues or name in queues]
     for each in waiting:
@@ -255,14 +247,14 @@ def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> 
         command = "postroom doctor"
         if outbox.relays == 0:
             what, command = f"{what}, and no relay runs", "postroom relay"
-        yield Status(judged.level, judged.state, each.queue, what, command if judged.level else "")
+        yield Problem(judged.level, judged.state, each.queue, what, command if judged.level else "")
     if not waiting:
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:
             what = "nothing waits, but no relay runs that would publish the events of a killed process"
-            yield Status(judged.level, judged.state, about, what, "postroom relay")
+            yield Problem(judged.level, judged.state, about, what, "postroom relay")
         else:
-            yield Status(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
+            yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
 
 
 def _outbox_measures(outboxes: list[Outbox], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:

@@ -14,6 +14,7 @@ from postroom import assign_queue
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.failures import Failure, FailureReport, RecentAttempts
 from postroom.base.policy.report import ExecutorReport
+from postroom.base.problem import Problem
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.connect import connect
@@ -22,7 +23,7 @@ from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
 from postroom.operate.health.listing import ListedQueue, Listing
-from postroom.operate.health.problems import Problem, ProblemFinder
+from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.problems.queues import failing_often
 from testbed.waiting import PATIENCE
 from tests.base.policy.test_checks import told
@@ -99,7 +100,7 @@ def test_frequent_failures_name_the_command_that_lists_them(delayed: int, comman
     failures = FailureReport(90.0, [], recent=RecentAttempts(100.0, 60, 40, 40, quiet=1.0))
     figures = Figures(ready=0, in_hand=0, delayed=delayed, dead=40, consumers=1, oldest=None, paused=False)
     (problem,) = failing_often(ListedQueue("q", figures, reports=[told(failures=failures)]))
-    assert problem.next == command
+    assert problem.remedy == command
 
 
 def test_a_shared_executor_that_grows_is_one_problem(broker: Broker) -> None:

@@ -17,6 +17,7 @@ from django.test import Client
 from postroom import assign_queue, job, queue_json_publish
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ExecutorReport, Running, WorkerReport
+from postroom.base.problem import Problem
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
@@ -30,7 +31,6 @@ from postroom.django.dashboard.watch import watch
 from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
-from postroom.operate.health.problems import Problem
 from testbed.waiting import PATIENCE, eventually
 
 __all__ = ["_site", "parcel", "root", "staff"]

@@ -1,8 +1,6 @@
 """The list of problems, which the dashboard, ``doctor``, ``check``, alerts and metrics all show."""
 
-from postroom.base.problem import Problem
-
 from .finder import ProblemFinder, not_checked
 from .surroundings import of_policies
 
-__all__ = ["Problem", "ProblemFinder", "not_checked", "of_policies"]
+__all__ = ["ProblemFinder", "not_checked", "of_policies"]

@@ -71,7 +71,7 @@ class ProblemFinder:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
         with _reading("outbox", found):
             statuses = run_checks.outbox([], run_checks.LATE).statuses if sources() else []
-            found += [Problem(it.level, it.state, it.queue, it.what, it.next) for it in statuses if it.level]
+            found += [each for each in statuses if each.level]
         with _reading("surroundings", found):
             reports = [report for state in listed.queues for report in state.reports] if listed else []
             found += self._surroundings.get(lambda: of_surroundings(self._broker, reports))

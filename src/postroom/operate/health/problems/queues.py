@@ -34,9 +34,7 @@ def of_checks(state: ListedQueue, bounds: Bounds, silenced: bool) -> list[Proble
     """Returns what the checks ``worker`` and ``queues`` find: the queue's worst problem, and its dead letters.
     ``silenced`` says that no consumer can be asked."""
     found = [
-        Problem(
-            each.level, each.state, state.queue, each.what, each.next, state.queue, count=_count(state, each.state)
-        )
+        structs.replace(each, queue=state.queue, count=_count(state, each.state))
         for each in judged(state, (checks.working, checks.waiting, checks.letters), bounds)
         if each.level and not (silenced and each.state is CheckState.NO_ANSWER)
     ]
@@ -62,7 +60,7 @@ def without_worker(state: ListedQueue) -> Iterator[Problem]:
     for problem in of_checks(state, Bounds(), silenced=False):
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
-            yield structs.replace(problem, level=level_without_worker(state), what=what, next=WITHOUT_WORKER_NEXT)
+            yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_NEXT)
 
 
 def failing_often(state: ListedQueue) -> Iterator[Problem]:
@@ -119,10 +117,10 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
         arriving, finishing = _rates(found.arriving, found.finishing)
         because.append(f"more events arrive ({arriving}) than {who} ({finishing})")
     what = f"{problem.what}, because {', and '.join(because)}"
-    command = f"postroom running {state.queue}" if found.slowdown else problem.next
+    command = f"postroom running {state.queue}" if found.slowdown else problem.remedy
     if found.flood:
         command = f"postroom peek {state.queue}{' --delayed' if state.put_off > state.figures.ready else ''}"
-    return structs.replace(problem, what=what, next=command, since=found.since, private=private)
+    return structs.replace(problem, what=what, remedy=command, since=found.since, private=private)
 
 
 def _busiest(events: Sequence[Message], fields: Sequence[str]) -> Iterator[KeyShare | None]:

@@ -12,7 +12,7 @@ from postroom.base.policy.report import WorkerReport
 from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import Hazard, low_disk
+from postroom.brokers.finding import low_disk
 from postroom.brokers.postgresql import open_transactions
 from postroom.core.consumer.shared_log import read_record
 from postroom.core.relay.sources import Source, sources
@@ -33,7 +33,7 @@ OF_POLICIES: Final = frozenset({CheckState.HARMFUL_POLICY, CheckState.DELAYS_BLO
 def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> list[Problem]:
     """Returns the problems of the disks, the databases and the live server. It leaves out a broker or a database that
     cannot be reached, because other detectors report that."""
-    hazards: list[Hazard] = []
+    hazards: list[Problem] = []
     live: list[Problem] = []
     with suppress(BrokerError):
         hazards += broker.hazards()
@@ -41,24 +41,23 @@ def of_surroundings(broker: Broker, reports: Iterable[WorkerReport] = ()) -> lis
             live += _of_live_servers(broker)
     hazards += [low_disk(disk, "a consumer") for report in reports for disk in report.disks]
     hazards += _of_databases()
-    return [*_problems(hazards), *live]
+    return [*_distinct(hazards), *live]
 
 
 def of_policies(broker: Broker) -> list[Problem]:
     """Returns only the problems that the broker's policies cause. Raises BrokerError."""
-    return _problems(each for each in broker.hazards() if each.state in OF_POLICIES)
+    return _distinct(each for each in broker.hazards() if each.state in OF_POLICIES)
 
 
-def _problems(hazards: Iterable[Hazard]) -> list[Problem]:
-    # Consumers on one host report the same disk, which may also be the broker's.
+def _distinct(hazards: Iterable[Problem]) -> list[Problem]:
+    """Returns the first problem with each key. Consumers on one host report the same disk, as may the broker."""
     problems: dict[str, Problem] = {}
     for each in hazards:
-        problem = Problem(each.level, each.state, each.subject, each.what, each.mend, since=each.since)
-        problems.setdefault(problem.key, problem)
+        problems.setdefault(each.key, each)
     return list(problems.values())
 
 
-def _of_databases() -> Iterator[Hazard]:
+def _of_databases() -> Iterator[Problem]:
     """Yields the open transactions in those databases of the application that are not the broker."""
     deadline = time.monotonic() + READ_TIMEOUT
     for answer in [in_background(partial(_open_transactions, source)) for source in sources() if source.used]:
@@ -66,7 +65,7 @@ def _of_databases() -> Iterator[Hazard]:
             yield from answer.result(max(0.0, deadline - time.monotonic()))
 
 
-def _open_transactions(source: Source) -> list[Hazard]:
+def _open_transactions(source: Source) -> list[Problem]:
     if source.file is not None:
         return []
     with closing(source.open()) as database:
@@ -77,7 +76,7 @@ def _of_live_servers(broker: Broker) -> Iterator[Problem]:
     current = settings()
     if current.live_secret is None:
         return
-    down = partial(Problem, state=CheckState.NO_LIVE_SERVER, subject="live server", next="postroom live")
+    down = partial(Problem, state=CheckState.NO_LIVE_SERVER, subject="live server", remedy="postroom live")
     effect = "so browsers receive no live events"
     entry = broker.newest(heartbeat.STREAM)
     latest, since = read_record(entry, heartbeat.Heartbeat), entry.message.published
