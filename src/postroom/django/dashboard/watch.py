@@ -13,12 +13,12 @@ from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.operate.health.background import Refreshed
 from postroom.operate.health.listing import Listing, listing, with_flows
 from postroom.operate.health.metrics import MetricsReader
 from postroom.operate.health.problems import ProblemFinder, not_checked
 from postroom.operate.import_application import what_and_where
 
+from .background import Refreshed
 from .dead_letters import DeadLetters
 
 log = logging.getLogger("postroom")

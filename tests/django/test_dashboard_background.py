@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from postroom.operate.health import background
+from postroom.django.dashboard import background
 from testbed.waiting import PATIENCE
 
 
