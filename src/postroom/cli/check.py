@@ -14,14 +14,15 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import counted, span
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe, show
+from postroom.core.queues import registry
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.health import run_checks
-from postroom.operate.health.problems import ProblemFinder, not_checked, of_policies
-from postroom.operate.health.run_checks import CheckResult, Measure, worst_first
+from postroom.operate.health.queue_checks import check_queues
+from postroom.operate.health.run_checks import CheckResult, Measure
 from postroom.operate.import_application import load
 
 from .app_and_broker import broker_for, settings_for
@@ -30,24 +31,6 @@ from .input import add_seconds, address
 from .verbs import typed
 
 MAX_AGE = 600.0
-
-FURTHER = {
-    "queues": {
-        CheckState.OLD_PAUSE,
-        CheckState.SLOW,
-        CheckState.SCHEDULE_LATE,
-        CheckState.SCHEDULE_BROKEN,
-        CheckState.FLOWS_WAITING,
-    },
-    "worker": {
-        CheckState.OLD_PAUSE,
-        CheckState.SCHEDULE_BROKEN,
-        CheckState.OFTEN_FAILING,
-        CheckState.MEMORY_GROWS,
-        CheckState.CUT_OFF,
-    },
-}
-"""The states that a check takes from the list of problems, beyond those that it finds itself."""
 
 
 def add_arguments(parser: Any) -> None:
@@ -125,8 +108,14 @@ def _outcome(args: Any) -> CheckResult:
             why, level, state = forbidden, Level.UNKNOWN, CheckState.CANNOT_CHECK
     except PostroomError as error:
         why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
-    about = args.what if args.what in own else run_checks.all_of(args.names)
+    about = args.what if args.what in own else _subject(args.names)
     return CheckResult([Problem(level, state, about, why, "postroom doctor")], [])
+
+
+def _subject(queues: list[str]) -> str:
+    """Returns the subject for a status that concerns these queues, or all queues."""
+    names = queues or [queue.name for queue in registry.queues()]
+    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
 
 
 def _of_queues(args: Any) -> CheckResult:
@@ -141,33 +130,7 @@ def _of_queues(args: Any) -> CheckResult:
             dead=args.dead,
         )
 
-    broker = broker_for(args)
-    finder, listed = ProblemFinder(broker, bounds), run_checks.read(broker, args.names)
-    if args.what == "problems":
-        found = [*finder.of_queues(listed), *of_policies(broker)] if args.names else finder.find(listed)
-        found = [each for each in found if not args.names or each.queue in ("", *args.names)]
-        gaps = not_checked(broker, all_queues=not args.names)
-        fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
-        return CheckResult(found, [Measure("problems", len(found))], fine)
-    outcome = run_checks.of_queues(args.what, broker, args.names, listed, bounds)
-    if args.what in FURTHER:
-        found = [each for each in finder.of_queues(listed) if not args.names or each.queue in ("", *args.names)]
-        _add_problems(outcome, found, FURTHER[args.what])
-    return outcome
-
-
-def _add_problems(outcome: CheckResult, found: list[Problem], further: set[CheckState]) -> None:
-    """Gives a check's statuses the causes that the list of problems knows, and adds the ``further`` states."""
-    sentences = {(each.subject, each.state): each.sentence() for each in found}
-    added = [each for each in found if each.state in further]
-    replaced = {(each.subject, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
-    kept = []
-    for each in outcome.statuses:
-        key = each.subject, each.state
-        if key not in replaced and (each.level or all(it.subject != each.subject for it in added)):
-            kept.append(each)
-            outcome.causes[each] = sentences.get(key, "").removeprefix(each.what).lstrip(",;: ")
-    outcome.statuses = [*kept, *added]
+    return check_queues(broker_for(args), args.what, args.names, bounds)
 
 
 def _of_outbox(args: Any) -> CheckResult:
@@ -213,7 +176,7 @@ def _forbidden_file() -> str | None:
 
 
 def _lines(what: str, outcome: CheckResult) -> list[str]:
-    statuses = worst_first(outcome.statuses)
+    statuses = sorted(outcome.statuses, key=lambda status: -SEVERITY.index(status.level))
     text = outcome.fine or counted(len({status.subject for status in statuses}), "queue")
     if bad := [status for status in statuses if status.level]:
         others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""

@@ -7,7 +7,6 @@ can omit Q to search all queues.
 """
 
 import sys
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,8 +15,8 @@ from postroom.base.formatting import count, counted, first_line, moment, named, 
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, SweepAction
-from postroom.core.queues.dead_letter import Letter, letter
+from postroom.brokers.base import Broker
+from postroom.core.queues.dead_letter import Letter
 from postroom.operate.events import dead
 
 from .app_and_broker import broker_for, broker_with_queue
@@ -64,7 +63,7 @@ def run(args: Any) -> int:
         return _list(broker, args)
     if args.action == "show":
         return _show(broker, args)
-    return _move(broker, args, SweepAction.REQUEUE if args.action == "requeue" else SweepAction.DROP)
+    return _requeue_or_drop(broker, args)
 
 
 def _check_arguments(args: Any) -> None:
@@ -88,10 +87,8 @@ def _check_arguments(args: Any) -> None:
 
 def _chooser(args: Any) -> dead.Chooser:
     """Returns the filter for ``--error``, ``--payload``, ``--name`` or ``--all``. Ids are handled separately."""
-    with_payload = partial(dead.with_payload, whole=args.action == "drop")
-    given = (dead.with_name, args.event_name), (dead.with_error, args.error), (with_payload, args.payload)
-    choosers = [chooser(text) for chooser, text in given if text is not None]
-    return lambda message: all(choose(message) for choose in choosers)
+    whole = args.action == "drop"
+    return dead.choose_dead_letters(name=args.event_name, error=args.error, payload=args.payload, whole=whole)
 
 
 def _with_text(args: Any) -> str:
@@ -153,7 +150,7 @@ def _show(broker: Broker, args: Any) -> int:
 
 def _fields(message: Message) -> dict[str, Any]:
     return {
-        **msgspec.structs.asdict(letter(message, message.headers)),
+        **msgspec.structs.asdict(dead.dead_letter_details(message)),
         "last_error": h.text(message.headers, h.LAST_ERROR),
         "traceback": h.text(message.headers, h.TRACEBACK),
         "headers": message.headers,
@@ -162,7 +159,7 @@ def _fields(message: Message) -> dict[str, Any]:
 
 
 def _page(message: Message) -> str:
-    dead_letter = letter(message, message.headers)
+    dead_letter = dead.dead_letter_details(message)
     lines = [
         f"id            {safe(dead_letter.id)}",
         *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
@@ -187,16 +184,17 @@ def _page(message: Message) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _move(broker: Broker, args: Any, fate: SweepAction) -> int:
-    done = "requeued" if fate is SweepAction.REQUEUE else "dropped"
+def _requeue_or_drop(broker: Broker, args: Any) -> int:
+    drops = args.action == "drop"
+    move, done = (dead.drop_dead_letters, "dropped") if drops else (dead.requeue_dead_letters, "requeued")
     where = args.name or "all queues"
     queues = dead.queues_with_letters(broker) if args.name is None else [args.name]
     choose = _chooser(args)
     if args.ids:
         with Progress("dead letters") as progress:
             ids = dead.find(broker, args.name, args.ids, progress)
-        choose = dead.with_id(*ids)
-    elif fate is SweepAction.DROP and not args.yes:
+        choose = dead.choose_dead_letters(ids=ids)
+    elif drops and not args.yes:
         with Progress("dead letters") as progress:
             choose, number = dead.pinned(broker, queues, choose, progress)
         which = counted(number, "dead letter") + (", all of them," if args.all else _with_text(args))
@@ -204,9 +202,9 @@ def _move(broker: Broker, args: Any, fate: SweepAction) -> int:
             show("nothing was dropped", file=sys.stderr)
             return 1
     with Progress("dead letters") as progress:
-        moved = dead.move(broker, queues, choose, fate, progress)
-    record(broker, args, fate.value, args.name or "", f"{done} {counted(moved, 'dead letter')} of {where}")
+        moved = move(broker, queues, choose, progress)
+    record(broker, args, args.action, args.name or "", f"{done} {counted(moved, 'dead letter')} of {where}")
     show(f"{counted(moved, 'dead letter')} of {where} {done}")
-    if not moved and fate is SweepAction.DROP and args.payload is not None:
+    if not moved and drops and args.payload is not None:
         show(f"{args.payload!r} must be a whole value of the payload, not a part of one", file=sys.stderr)
     return 0

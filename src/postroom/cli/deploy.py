@@ -1,7 +1,6 @@
 """Prints a configuration file for supervisord, systemd, Kubernetes, cron, Nagios or Prometheus, made from your
 queues and settings."""
 
-from importlib import import_module
 from typing import Any
 
 from .app_and_broker import application_for
@@ -31,10 +30,16 @@ def run(args: Any) -> None:
     if args.user is not None and in_containers:
         raise UsageError("in Kubernetes, the image says which user runs the processes: leave out --user")
     app = application_for(args)
-    from postroom.operate.deploy.plan import plan
+    from postroom.operate.deploy.files import deployment_files
 
-    # A container's user may have no name, which getpass would refuse.
-    user = "nobody" if in_containers else args.user
-    made = plan(app, user, args.name, pool_flags(args), args.grace, with_secrets=in_containers)
-    target = import_module(f"postroom.operate.deploy.{args.output}")
-    print(target.text(made, args.image, args.kubernetes_namespace) if in_containers else target.text(made), end="")
+    files = deployment_files(
+        args.output,
+        app,
+        user=args.user,
+        name=args.name,
+        pool=pool_flags(args),
+        grace=args.grace,
+        image=args.image,
+        namespace=args.kubernetes_namespace,
+    )
+    print(files, end="")

@@ -13,7 +13,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import Attempt
 from postroom.errors import PostroomError
-from postroom.operate.events.story import Story, locate, story, without_queue
+from postroom.operate.events.story import Story, find_event_story
 from postroom.operate.queue_names import check
 
 from .app_and_broker import broker_for
@@ -33,10 +33,9 @@ def run(args: Any) -> None:
     broker = broker_for(args)
     if args.name:
         check(broker, args.name)
-    queue, event = locate(broker, args.name, args.id, TIMEOUT) or (args.name, args.id)
-    its = story(broker, queue, event, TIMEOUT) if queue else without_queue(broker, event)
+    its = find_event_story(broker, args.name, args.id, TIMEOUT)
     if its.now is None:
-        raise PostroomError(" ".join([f"nothing is known about the event {event!r}.", *its.gaps]))
+        raise PostroomError(" ".join([f"nothing is known about the event {its.id!r}.", *its.gaps]))
     show(json_line(_fields(its)) if args.json else _page(its))
 
 

@@ -98,7 +98,7 @@ def _show(broker: Broker, args: Any) -> None:
     if flow.since is not None:
         since = f" for {span(flow.age)}, since {moment(flow.since)}"
     lines = [f"id         {safe(flow.id)}", f"state      {flow.state}{since}"]
-    if what := flow_details.where(its.event) if its.event else flows.what(flow):
+    if what := its.situation:
         label = "now" if what == flows.RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {what}")
     if flow.cancelling:
@@ -117,4 +117,4 @@ def _show(broker: Broker, args: Any) -> None:
 
 def _row(step: Step) -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else moment(step.at)
-    return [safe(step.name), ended, ": ".join(filter(None, (safe(step.function), flow_details.outcome(step))))]
+    return [safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]

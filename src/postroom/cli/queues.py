@@ -7,18 +7,17 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
-from postroom.base.policy.checks import CheckState, working
+from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import json_line, safe, show
 from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
-from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError
 from postroom.operate.events.flows import signalled_by
 from postroom.operate.events.outbox import look
 from postroom.operate.health.figures import of_listed
-from postroom.operate.health.listing import ListedQueue, Listing, listing, with_flows
-from postroom.operate.health.run_checks import declared_bounds, judged
+from postroom.operate.health.listing import ListedQueue, Listing, listing
+from postroom.operate.health.run_checks import worker_status
 from postroom.operate.queue_names import overdue
 
 from .app_and_broker import broker_for
@@ -55,8 +54,8 @@ def run(args: Any) -> int:
 
 
 def _show(broker: Broker, args: Any) -> int:
-    outboxes = look(sources())
-    listed = with_flows(broker, listing(broker, args.names, outboxes))
+    outboxes = look()
+    listed = listing(broker, args.names, outboxes, flows=True)
     without_queue = {} if listed.delayed is None else broker.without_queue()
     if args.watch and sys.stdout.isatty():
         print(CLEAR, end="")
@@ -123,7 +122,7 @@ def _row(state: ListedQueue) -> list[str]:
 def _remark(state: ListedQueue) -> str:
     """Returns the last column: problems from the check ``worker`` that no other column shows, waiting flows, and
     what the delayed events of a flow's signals are."""
-    (status,) = judged(state, [working], declared_bounds(state.queue))
+    status = worker_status(state)
     remark = REMARKS.get(status.state, "") or (f"{count(state.put_off)} POSTPONED" if state.put_off else "")
     if status.state is CheckState.LONG_RUNNING and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"

@@ -1,5 +1,6 @@
 """Records what a command has changed in the audit log."""
 
+import os
 from typing import Any
 
 from postroom.brokers.base import Broker
@@ -10,7 +11,17 @@ def add_reason(parser: Any) -> None:
 
 
 def record(broker: Broker, args: Any, action: str, queue: str, what: str) -> None:
-    """Records a change with the command's user and ``--reason``. The other arguments are those of ``audit.Entry``."""
+    """Records a change with the command's user and ``--reason``. The other arguments are those of ``AuditEntry``."""
     from postroom.operate.events import audit  # --help does without
 
-    audit.record(broker, audit.shell_user(), action, queue, what, args.reason)
+    audit.record(broker, audit.Actor(_user(), "command"), action, queue, what, args.reason)
+
+
+def _user() -> str:
+    """Returns the user of this command. Under sudo, that is the user who has called it."""
+    import getpass  # --help does without
+
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):  # the user of a container may have no name
+        return f"uid {os.getuid()}"

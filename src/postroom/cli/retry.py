@@ -8,7 +8,7 @@ from typing import Any
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
-from postroom.base.wire.headers import was_rescheduled
+from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 
 from .app_and_broker import broker_with_queue
 from .cancel import for_each_id
@@ -31,12 +31,12 @@ def run(args: Any) -> int:
     if args.ids:
 
         def make_due(id: str) -> bool:
-            if due := broker.make_due(args.name, lambda message: message.id == id):
+            if due := retry_delayed_event(broker, args.name, id):
                 record(broker, args, "retry", args.name, f"made {id} of {args.name} due")
-            return due > 0
+            return due
 
         return for_each_id(args, broker, make_due, "is due", "is not delayed")
-    number = broker.make_due(args.name, lambda message: was_rescheduled(message.headers))
+    number = retry_failed_events(broker, args.name)
     record(broker, args, "retry", args.name, f"made {counted(number)} of {args.name} due")
     show(f"{counted(number)} of {args.name} {'is' if number == 1 else 'are'} due")
     return 0

@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 from postroom.base.text.printable import safe, show
-from postroom.brokers.questions import Cancelling
+from postroom.operate.events.interventions import stop_running_event
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record
@@ -24,7 +24,7 @@ def run(args: Any) -> int:
     broker = broker_with_queue(args)
     status = 0
     for event in args.ids:
-        if broker.cancel_in_hand(args.name, event, Cancelling.BURY):
+        if stop_running_event(broker, args.name, event):
             record(broker, args, "stop", args.name, f"stopped {event} of {args.name}")
             show(f"{safe(event)} is being stopped, and will be a dead letter")
         else:

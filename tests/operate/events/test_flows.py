@@ -33,7 +33,7 @@ from postroom.extensions.flows.record import Suspension
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.states import StepState
 from postroom.operate.events import flows
-from postroom.operate.events.flow_details import Step, look, outcome
+from postroom.operate.events.flow_details import Step, look
 from postroom.operate.events.flows import Flow
 from postroom.operate.health.listing import ListedQueue, Listing, with_flows
 from postroom.testing.room import Room
@@ -92,7 +92,7 @@ def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
     notify_flow("shop", event, "gift")
     postroom.drain()
     told = steps(event)
-    assert outcome(told["wait_for paid"]) == "notification paid, 7"
+    assert told["wait_for paid"].outcome == "notification paid, 7"
     assert set(told) == {
         "pay",
         "wait_for paid",
@@ -117,8 +117,8 @@ def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
         "dead",
         "it failed: StepFailed: step 'pack#2' failed: LookupError: no part 2",
     )
-    assert outcome(parts) == "3 of 3, 1 failed: LookupError: no part 2"
-    assert (steps(event)["pack#2"].state, outcome(steps(event)["pack#2"])) == ("failed", "3 of 3, 1 failed")
+    assert parts.outcome == "3 of 3, 1 failed: LookupError: no part 2"
+    assert (steps(event)["pack#2"].state, steps(event)["pack#2"].outcome) == ("failed", "3 of 3, 1 failed")
 
 
 def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> None:
@@ -162,7 +162,7 @@ def test_only_the_current_turn_is_shown(postroom: Room) -> None:
         notify_flow("shop", event, "next", order)
     postroom.drain()
     assert found(event).turn == 2
-    assert {name: (step.function, outcome(step)) for name, step in steps(event).items()} == {
+    assert {name: (step.function, step.outcome) for name, step in steps(event).items()} == {
         "patched receipts@2": ("", "takes the new code"),
         "partial@2": (f"{__name__}:pay", '"c is paid"'),
         "each@2": (f"{__name__}:pack", "1 of 1"),

@@ -8,8 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.formatting import count, span
-from postroom.core.consumer.metrics_records import Outcomes
-from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.metrics import AttemptCounts, MetricsReader
 
 HEIGHT: Final = 100
 """The height of a chart's coordinate system, in which each interval is 1 wide."""
@@ -43,7 +42,9 @@ def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]
         for each in starts
     ]
     drawn = [
-        _bars("Throughput", steps, finished, failed, "finished", "failed"),
+        _bars(
+            "Throughput", steps, lambda step: step.finished, lambda step: step.failed_or_buried, "finished", "failed"
+        ),
         _bars("Failures", steps, lambda step: step.failed, lambda step: step.buried, "to be retried", "buried"),
         _line("Duration", [(step.consumed, step.seconds) for step in steps]),
         _line("Waiting time", [(step.starts, step.waited) for step in steps]),
@@ -66,38 +67,19 @@ def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]
             if (each + time.localtime(each).tm_gmtoff) % period.tick == 0 and 2 < place < len(steps) - 2
         ],
         "marks": _marks([((at - start) / period.interval * width, name) for at, name in releases[-MAX_MARKS:]]),
-        "rows": [row for step, *row in rows if finished(step) or failed(step)][::-1],
+        "rows": [row for step, *row in rows if step.finished or step.failed_or_buried][::-1],
         "problem": history.problem,
         "reading": not history.wait(0),
     }
 
 
-def sparkline(steps: Sequence[Outcomes]) -> dict[str, Any]:
+def sparkline(steps: Sequence[AttemptCounts]) -> dict[str, Any]:
     """Returns the small chart in a queue's row, which has no axes."""
     pairs = list(zip(steps[::2], steps[1::2], strict=True))  # it is too narrow for a bar a minute
-    lower = [finished(one) + finished(other) for one, other in pairs]
-    upper = [failed(one) + failed(other) for one, other in pairs]
+    lower = [one.finished + other.finished for one, other in pairs]
+    upper = [one.failed_or_buried + other.failed_or_buried for one, other in pairs]
     most = max(map(sum, zip(lower, upper, strict=True)), default=0)
     return {"steps": len(pairs), **_stacked(lower, upper, most)}
-
-
-def finished(step: Outcomes) -> int:
-    return step.consumed + step.retried + step.dropped
-
-
-def failed(step: Outcomes) -> int:
-    return step.failed + step.buried
-
-
-def mean_duration(step: Outcomes) -> float | None:
-    return step.seconds / step.consumed if step.consumed else None
-
-
-def sum_of(steps: Sequence[Outcomes]) -> Outcomes:
-    total = Outcomes()
-    for step in steps:
-        total.add_outcomes(step)
-    return total
 
 
 def short_span(seconds: float | None) -> str:
@@ -111,9 +93,9 @@ def short_span(seconds: float | None) -> str:
 
 def _bars(
     title: str,
-    steps: Sequence[Outcomes],
-    lower_of: Callable[[Outcomes], int],
-    upper_of: Callable[[Outcomes], int],
+    steps: Sequence[AttemptCounts],
+    lower_of: Callable[[AttemptCounts], int],
+    upper_of: Callable[[AttemptCounts], int],
     *words: str,
 ) -> dict[str, Any]:
     """Returns a chart of two stacked counts. ``words`` name them."""

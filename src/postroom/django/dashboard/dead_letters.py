@@ -20,12 +20,15 @@ PAGE_TIMEOUT: Final = 0.2
 COOLDOWN_FACTOR: Final = 10
 """A queue's dead letters are not read again for this multiple of the time that reading them took."""
 
+Progress = Callable[[int], None]
+"""Is called with the number of dead letters that are read so far."""
+
 
 class Reading:
     """Reads the dead letters of some queues in the background. ``numbers``: how many each queue has. ``ended``: when
     reading ended, by ``time.monotonic``; infinite until then. ``problem``: why it ended early."""
 
-    def __init__(self, numbers: Mapping[str, int], read: Callable[[dead.Progress], object]) -> None:
+    def __init__(self, numbers: Mapping[str, int], read: Callable[[Progress], object]) -> None:
         self.ended = inf
         self.problem = ""
         self._total = sum(numbers.values())
@@ -92,7 +95,7 @@ class DeadLetters:
         with self._lock:
             self._known.pop(queue, None)
 
-    def _read(self, numbers: Mapping[str, int], progress: dead.Progress) -> None:
+    def _read(self, numbers: Mapping[str, int], progress: Progress) -> None:
         before = 0
         for queue, number in numbers.items():
             began, known = time.monotonic(), self._known[queue]
@@ -100,7 +103,7 @@ class DeadLetters:
             def note(number: int, before: int = before) -> None:
                 progress(before + number)
 
-            groups = dead.groups(self._broker, [queue], dead.everything, note)
+            groups = dead.groups(self._broker, [queue], dead.choose_dead_letters(), note)
             ended = time.monotonic()
             with self._lock:
                 if self._known[queue] is known:  # otherwise somebody has changed them meanwhile

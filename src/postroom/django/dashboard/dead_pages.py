@@ -11,9 +11,6 @@ from django.urls import reverse
 from postroom.base.formatting import counted, named
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
 from postroom.errors import PostroomError
 from postroom.operate.events import dead
 
@@ -116,31 +113,29 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
 
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
     """Requeues or drops the selected letters, or all with this error that the page has counted."""
-    action = SweepAction.DROP if "drop" in request.POST else SweepAction.REQUEUE
-    ids = set(request.POST.getlist("id"))
-    everything = request.POST.get(action.value) == "all"
-    same = dead.with_same_error(error)
+    if "drop" in request.POST:
+        action, done, move = "drop", "dropped", dead.drop_dead_letters
+    else:
+        action, done, move = "requeue", "requeued", dead.requeue_dead_letters
     try:
         until = float(request.POST.get("until", "inf"))
     except ValueError:
         raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
-
-    def chooser(message: Message) -> bool:
-        is_counted = (h.moment(message.headers, h.DIED) or 0.0) <= until
-        return (is_counted if everything else message.id in ids) and same(message)
-
+    if request.POST.get(action) == "all":
+        chooser = dead.choose_dead_letters(group=error, until=until)
+    else:
+        chooser = dead.choose_dead_letters(group=error, ids=request.POST.getlist("id"))
     watched = watch()
-    done = "requeued" if action is SweepAction.REQUEUE else "dropped"
 
     def sweep() -> int:
         try:
-            moved = dead.move(watched.broker, [queue], chooser, action, lambda _: None)
+            moved = move(watched.broker, [queue], chooser)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
             log.warning("dashboard: not all dead letters of %s are %s: %s", queue, done, error)
             raise
         finally:
             watched.forget(queue)
-        record(request, action.value, queue, f"{done} {counted(moved, 'dead letter')} of {queue}")
+        record(request, action, queue, f"{done} {counted(moved, 'dead letter')} of {queue}")
         return moved
 
     try:

@@ -10,10 +10,9 @@ from django.urls import reverse
 from postroom.base.formatting import moment
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.core.history.attempt import Attempt
 from postroom.operate.events import actions, dead
 from postroom.operate.events.search import Query
-from postroom.operate.events.story import story
+from postroom.operate.events.story import Story, story
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
@@ -31,7 +30,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     context: dict[str, Any] = {
         "story": its,
         "now": now,
-        "attempts": [_attempt(each, payloads) for each in its.attempts],
+        "attempts": _attempt_rows(its, payloads),
         "children": hit_rows(its.children.hits, readable) if its.children else [],
         "more_children": its.children and (its.children.more or its.children.counts.total() > len(its.children.hits)),
     }
@@ -54,10 +53,13 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     return answer(request, "event", its.id or "Event", context, queue)
 
 
-def _attempt(its: Attempt, payloads: bool) -> dict[str, Any]:
-    shown = {name: getattr(its, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
-    shown["error"] = error_text(its.error, payloads)
-    if payloads:
-        shown["traceback"] = safe_lines(its.traceback.rstrip())
-        shown["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in its.log))
-    return shown
+def _attempt_rows(its: Story, payloads: bool) -> list[dict[str, Any]]:
+    rows = []
+    for each in its.attempts:
+        row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
+        row["error"] = error_text(each.error, payloads)
+        if payloads:
+            row["traceback"] = safe_lines(each.traceback.rstrip())
+            row["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in each.log))
+        rows.append(row)
+    return rows

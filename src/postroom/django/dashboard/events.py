@@ -11,7 +11,7 @@ from postroom.base.policy.error_groups import raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.queues.dead_letter import letter
+from postroom.operate.events.dead import dead_letter_details
 from postroom.operate.events.search import Hit
 
 PREVIEW_LENGTH: Final = 300
@@ -60,7 +60,7 @@ def whole_payload(body: bytes) -> str:
 
 def whole_letter(message: Message, payloads: bool) -> dict[str, Any]:
     """Describes a dead letter. ``editable`` is the payload as text, unless it is too long."""
-    its: dict[str, Any] = {"letter": letter(message, message.headers)}
+    its: dict[str, Any] = {"letter": dead_letter_details(message)}
     if payloads:
         its["payload"] = whole_payload(message.body)
         its["editable"] = _editable(message.body) if len(its["payload"]) <= MAX_PAYLOAD_LENGTH else ""

@@ -10,12 +10,12 @@ from msgspec import structs
 
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
-from postroom.brokers.base import Broker, SweepAction
-from postroom.brokers.questions import Cancelling
+from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow, notify_flow
 from postroom.operate.events import dead, flow_details, flows
 from postroom.operate.events.flow_details import Details
+from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
 from postroom.operate.events.purge import cancel
 from postroom.operate.queue_names import check
 
@@ -135,15 +135,15 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
     done: object = True
     match action:
         case "requeue":
-            done = dead.move(broker, [queue], lambda letter: letter.id == event, SweepAction.REQUEUE, lambda _: None)
+            done = dead.requeue_dead_letters(broker, [queue], dead.choose_dead_letters(ids=[event]))
         case "retry":
-            done = broker.make_due(queue, lambda message: message.id == event)
+            done = retry_delayed_event(broker, queue, event)
         case "notify":
             notify_flow(
                 queue, event, given.get("notification", ""), parse(given.get("value", "").encode() or b"null")
             )
         case "stop":
-            done = broker.cancel_in_hand(queue, event, Cancelling.BURY)
+            done = stop_running_event(broker, queue, event)
         case "cancel":
             done = cancel(broker, queue, event) is not False
         case "rewind":
@@ -175,11 +175,11 @@ def _in_words(its: Details, published: float | None) -> dict[str, Any]:
         "live": True,
         "flow": flow,
         "level": "critical" if flow.state == "dead" else "warning" if event and event.error else "ok",
-        "what": flow_details.where(event) if event else flows.what(flow),
+        "what": its.situation,
         "published": published,
         "steps": _timeline(its, published),
         "version": repr(flow.since),
-        "checkpoints": [step for step in its.steps if step.checkpoint and flow.state in flows.REWINDABLE],
+        "checkpoints": its.checkpoints,
         "event": event,
         "traceback": safe_lines(event.traceback.rstrip()) if event else "",
         "may_notify": flow.notification and has_flow(flow.queue),
@@ -196,7 +196,7 @@ def _timeline(its: Details, published: float | None) -> list[dict[str, Any]]:
     if not its.steps:
         return []
     first = min(step.at for step in its.steps)
-    if published is not None and not its.flow.turn and len(its.steps) < flow_details.MAX_STEPS:
+    if published is not None and its.has_all_steps:
         first = min(first, published)
     now = (its.flow.since if its.flow.state == "dead" else None) or time.time()
     spans, previous = [], first
@@ -210,7 +210,7 @@ def _timeline(its: Details, published: float | None) -> list[dict[str, Any]]:
             "took": short_span(end - start) if end > start else "",
             "x": f"{min(99.5, (start - first) / whole * 100):.2f}",
             "width": f"{max(0.5, (end - start) / whole * 100):.2f}",
-            "outcome": flow_details.outcome(step),
+            "outcome": step.outcome,
             "traceback": safe_lines(step.traceback.rstrip()),
         }
         for step, (start, end) in zip(its.steps, spans, strict=True)

@@ -8,9 +8,9 @@ from msgspec import structs
 from postroom.base.formatting import count
 from postroom.base.policy.checks import SEVERITY
 from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.metrics import ALL
+from postroom.operate.health.metrics import ALL, AttemptCounts
 
-from .chart import PERIODS, charts, sum_of
+from .chart import PERIODS, charts
 from .consumers import running_events
 from .page import answer, page
 from .rows import Links, Number, event_numbers, hour_numbers, problem_list, queue_row, verdict, worst_by_queue
@@ -43,7 +43,7 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": wanted,
         "found": len(matching),
         "now": [*totals, Number("Consumers", count(known), links.to("consumers"))],
-        "hour": hour_numbers(sum_of(history.last_hour(ALL)) if history.wait(0) else None, "", links),
+        "hour": hour_numbers(AttemptCounts.total(history.last_hour(ALL)) if history.wait(0) else None, "", links),
         "queues": [queue_row(each, worst.get(each.queue), history, links) for each in matching[:MAX_QUEUES]],
         "charts": charts(history, ALL, PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])),
         **running_events(states, request.user, MAX_RUNNING),

@@ -10,10 +10,9 @@ from postroom.base.formatting import counted
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling
-from postroom.core.queues.queue import STEPS_SUFFIX
 from postroom.errors import PostroomError
-from postroom.operate.events.flows import signalled_by
+from postroom.operate.events.flows import signalled_by, steps_queue_of_flow
+from postroom.operate.events.interventions import stop_running_event
 from postroom.operate.events.purge import purge
 from postroom.operate.queue_names import check
 
@@ -56,7 +55,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "silenced": snapshot.listing.silenced,
         **consumer_rows([state]),
         **running_events([state], request.user, MAX_RUNNING),
-        "has_flow": queue + STEPS_SUFFIX in states,
+        "has_flow": steps_queue_of_flow(queue) in states,
         "flow_queue": signalled_by(queue) if signalled_by(queue) in states else "",
         "at": snapshot.at,
     }
@@ -75,7 +74,7 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
             record(request, "resume", queue, f"resumed {queue}")
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
-            if not broker.cancel_in_hand(queue, event, Cancelling.BURY):
+            if not stop_running_event(broker, queue, event):
                 raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
             record(request, "stop", queue, f"stopped {safe(event)} of {queue}")
         elif "purge" in request.POST:

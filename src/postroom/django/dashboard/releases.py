@@ -2,10 +2,9 @@
 
 from typing import Any, Final
 
-from postroom.core.consumer.metrics_records import Outcomes
-from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.metrics import AttemptCounts, MetricsReader
 
-from .chart import failed, finished, mean_duration, short_span
+from .chart import short_span
 
 MIN_EVENTS: Final = 20
 """How many events each of two releases must have consumed to be compared."""
@@ -32,12 +31,12 @@ def release_rows(history: MetricsReader, queue: str) -> list[dict[str, Any]]:
     return [{"name": its.name, "began": its.deployed and its.first, **outcome_numbers(its)} for its in latest]
 
 
-def outcome_numbers(its: Outcomes) -> dict[str, Any]:
+def outcome_numbers(its: AttemptCounts) -> dict[str, Any]:
     """Returns the numbers of finished and failed attempts, the share of the latter, and the mean duration."""
-    share = failed(its) / (finished(its) + failed(its) or 1)
+    share = its.failed_or_buried / (its.finished + its.failed_or_buried or 1)
     return {
-        "finished": finished(its),
-        "failed": failed(its),
+        "finished": its.finished,
+        "failed": its.failed_or_buried,
         "share": "under 0.1 %" if 0 < share < 0.001 else f"{share * 100:.1f} %",
-        "mean": short_span(mean_duration(its)),
+        "mean": short_span(its.mean_duration),
     }

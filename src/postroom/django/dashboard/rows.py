@@ -15,12 +15,11 @@ from postroom.base.formatting import UNKNOWN, count, counted, span
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
-from postroom.core.consumer.metrics_records import Outcomes
 from postroom.core.runtime.runtime import settings as current_settings
-from postroom.operate.health.listing import NOT_MADE, ListedQueue
-from postroom.operate.health.metrics import MetricsReader
+from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health.metrics import AttemptCounts, MetricsReader
 
-from .chart import failed, finished, mean_duration, short_span, sparkline, sum_of
+from .chart import short_span, sparkline
 from .page import may_see_payloads, shown
 from .releases import slower_since
 from .watch import Snapshot
@@ -112,7 +111,7 @@ def queue_row(state: ListedQueue, problem: Problem | None, history: MetricsReade
     clear = state.clear if figures and (figures.ready or state.put_off) else None
     now = event_numbers([state], queue, links)
     now += [_number("Oldest", span(oldest), ready), _number("To clear", span(clear), ready)]
-    hour = hour_numbers(sum_of(steps) if history.wait(0) else None, queue, links)
+    hour = hour_numbers(AttemptCounts.total(steps) if history.wait(0) else None, queue, links)
     return {
         "name": queue,
         "address": reverse("postroom:queue", args=[queue]),
@@ -130,7 +129,7 @@ def queue_row(state: ListedQueue, problem: Problem | None, history: MetricsReade
 
 def event_numbers(states: Sequence[ListedQueue], queue: str, links: Links) -> list[Number]:
     """Returns how many events these queues have in each state. A sum is unknown if one of its parts is."""
-    figures = [None if state.error else state.figures or NOT_MADE for state in states]
+    figures = [None if state.error else state.figures_or_empty for state in states]
 
     def total(field: str) -> str:
         return count(_sum(getattr(each, field, None) for each in figures))
@@ -143,10 +142,12 @@ def event_numbers(states: Sequence[ListedQueue], queue: str, links: Links) -> li
     ]
 
 
-def hour_numbers(hour: Outcomes | None, queue: str, links: Links) -> list[Number]:
+def hour_numbers(hour: AttemptCounts | None, queue: str, links: Links) -> list[Number]:
     """Returns the numbers of the last hour. ``hour`` is None while the metrics are not read."""
     attempts = links.to("finished", queue=queue)
-    good, bad, mean = (None, None, None) if hour is None else (finished(hour), failed(hour), mean_duration(hour))
+    good, bad, mean = (
+        (None, None, None) if hour is None else (hour.finished, hour.failed_or_buried, hour.mean_duration)
+    )
     return [
         _number("Finished", count(good), attempts),
         _number("Failed", count(bad), links.to("finished", queue=queue, outcome="failed")),

@@ -9,9 +9,9 @@ from django.urls import reverse
 
 from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
-from postroom.core.history.attempt import Attempt
-from postroom.core.history.store import HistoryStore, store_of
+from postroom.brokers.base import Broker
 from postroom.core.runtime.extension import PlannedSchedule
+from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
 from postroom.operate.health.schedule_list import planned, publish_now
 
 from .page import answer, may_change, may_see_payloads, page, record, shown
@@ -59,9 +59,7 @@ def _list(request: HttpRequest) -> HttpResponse:
         "found": len(plans),
         "verdict": "Schedules that need attention",
         **problem_list([each for each in snapshot.problems if each.state in states], request.user),
-        "schedules": [
-            _row(each, store_of(broker), each.queue in paused, request.user) for each in plans[:MAX_SCHEDULES]
-        ],
+        "schedules": [_row(each, broker, each.queue in paused, request.user) for each in plans[:MAX_SCHEDULES]],
         "ran": request.GET.get("ran", ""),
         "ran_in": next((each.queue for each in plans if each.queue == request.GET.get("queue")), ""),
     }
@@ -72,8 +70,8 @@ def _name(plan: PlannedSchedule) -> str:
     return plan.name or plan.queue.removeprefix(BEAT)
 
 
-def _row(plan: PlannedSchedule, store: HistoryStore, queue_paused: bool, user: Any) -> dict[str, Any]:
-    attempt = _last_attempt(plan, store)
+def _row(plan: PlannedSchedule, broker: Broker, queue_paused: bool, user: Any) -> dict[str, Any]:
+    attempt = latest_attempt_of_schedule(broker, plan, only_publishes=plan.queue.startswith(BEAT))
     following = plan.next.timestamp() if plan.next else None
     return {
         "plan": plan,
@@ -88,17 +86,3 @@ def _row(plan: PlannedSchedule, store: HistoryStore, queue_paused: bool, user: A
         "error": attempt and attempt.error and shown(attempt.error, may_see_payloads(user, attempt.queue)),
         "may_run": may_change(user, plan.queue),
     }
-
-
-def _last_attempt(plan: PlannedSchedule, store: HistoryStore) -> Attempt | None:
-    """Returns the latest attempt of a schedule that the history has. An entry of Celery's only publishes its task, so
-    the attempt of that task is returned, and none before the task has run."""
-    if plan.name is not None:
-        found = store.find(id=plan.event, queues=[plan.queue], limit=1) if plan.event else []
-    else:
-        # The latest event may not have run yet, so this reaches back one period further.
-        since = 2 * plan.latest.timestamp() - plan.next.timestamp() if plan.latest and plan.next else 0.0
-        found = store.find(queues=[plan.queue], since=since, limit=1)
-    if found and plan.queue.startswith(BEAT) and found[0].outcome == "consumed":
-        found = store.find(parent=found[0].id, limit=1)
-    return found[0] if found else None

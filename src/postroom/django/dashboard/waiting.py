@@ -7,8 +7,8 @@ from django.shortcuts import redirect
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import safe
-from postroom.base.wire.headers import was_rescheduled
 from postroom.operate.events.flows import signalled_by
+from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
 from postroom.operate.events.purge import cancel
 from postroom.operate.events.search import Query, search
 from postroom.operate.queue_names import check
@@ -30,10 +30,10 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
     if request.method == "POST":
         event = request.POST.get("cancel", "")
         if "retry_all" in request.POST:
-            number = broker.make_due(queue, lambda message: was_rescheduled(message.headers))
+            number = retry_failed_events(broker, queue)
             record(request, "retry", queue, f"made {counted(number)} of {queue} due")
         elif retried := request.POST.get("retry"):
-            if broker.make_due(queue, lambda message: message.id == retried):
+            if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")
         elif cancel(broker, queue, event):
             record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")

@@ -13,9 +13,9 @@ from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.operate.health.listing import Listing, listing, with_flows
+from postroom.operate.health.listing import Listing, listing
 from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import ProblemFinder, not_checked
+from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.import_application import what_and_where
 
 from .background import Refreshed
@@ -64,7 +64,7 @@ class Watch:
     def _read(self) -> Snapshot:
         away, listed = "", Listing([], None)
         try:
-            listed = with_flows(self.broker, listing(self.broker, [], [], age=self._every))
+            listed = listing(self.broker, [], [], age=self._every, flows=True)
         except PostroomError as error:
             away = str(error)
         try:
@@ -76,7 +76,7 @@ class Watch:
             problems.insert(0, Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", away, "postroom doctor"))
         if self._workers is not None:
             problems.insert(0, self._workers)
-        gaps = "" if problems else not_checked(self.broker)
+        gaps = "" if problems else self._finder.not_checked()
         return Snapshot(away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S"), gaps)
 
 

@@ -12,7 +12,7 @@ from msgspec import Struct, structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, Browsed, EventState, SweepAction
+from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known
@@ -107,7 +107,7 @@ def apply(broker: Broker, action: str, queue: str, marks: Collection[bytes]) -> 
 
 def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     chosen = partial(_is_marked, queue, marks)
-    number = dead.move(broker, [queue], chosen, SweepAction.REQUEUE, lambda _: None)
+    number = dead.requeue_dead_letters(broker, [queue], chosen)
     return number + (broker.make_due(queue, chosen) if number < len(marks) else 0)
 
 
@@ -121,7 +121,7 @@ def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 
 
 def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
-    return dead.move(broker, [queue], partial(_is_marked, queue, marks), SweepAction.DROP, lambda _: None)
+    return dead.drop_dead_letters(broker, [queue], partial(_is_marked, queue, marks))
 
 
 def _is_marked(queue: str, marks: Collection[bytes], message: Message) -> bool:

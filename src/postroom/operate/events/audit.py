@@ -4,9 +4,7 @@ On SQLite and PostgreSQL its entries are rows of the broker's table ``results``.
 entry never contains a payload, nor a value that somebody has searched for or erased.
 """
 
-import getpass
 import logging
-import os
 import socket
 import time
 from collections.abc import Collection
@@ -65,15 +63,6 @@ class Entry(Struct, frozen=True):
     queue: str
     what: str
     reason: str = ""
-
-
-def shell_user() -> Actor:
-    """Returns the user of this command. Under sudo, that is the user who has called it."""
-    try:
-        name = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # the user of a container may have no name
-        name = f"uid {os.getuid()}"
-    return Actor(name, "command")
 
 
 def record(broker: Broker, actor: Actor, action: str, queue: str, what: str, reason: str = "") -> None:

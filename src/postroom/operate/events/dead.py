@@ -36,8 +36,34 @@ MAX_LISTED: Final = 100
 PREVIEW_SIZE: Final = 300
 
 
-def everything(message: Message) -> bool:
-    return True
+def choose_dead_letters(
+    *,
+    ids: Iterable[str] | None = None,
+    name: str | None = None,
+    error: str | None = None,
+    payload: str | None = None,
+    whole: bool = False,
+    group: str | None = None,
+    until: float | None = None,
+) -> Chooser:
+    """Returns a chooser of the letters that meet all given conditions, and of all letters if there is none.
+
+    ``name`` may contain ``*``. ``error`` and ``payload`` are texts that they contain; with ``whole``, the latter must
+    be a whole value. ``group`` is an ``error_group_id``, and ``until`` the latest time at which they have died."""
+    choosers: list[Chooser] = []
+    if ids is not None:
+        choosers.append(with_id(*ids))
+    if until is not None:
+        choosers.append(lambda message: (h.moment(message.headers, h.DIED) or 0.0) <= until)
+    if name is not None:
+        choosers.append(lambda message: fnmatchcase(h.name_of(message.headers), name))
+    if error is not None:
+        choosers.append(_with_error(error))
+    if payload is not None:
+        choosers.append(_with_payload(payload, whole))
+    if group is not None:
+        choosers.append(_in_group(group))
+    return lambda message: all(choose(message) for choose in choosers)
 
 
 def with_id(*ids: str) -> Chooser:
@@ -45,7 +71,7 @@ def with_id(*ids: str) -> Chooser:
     return lambda message: message.id in wanted
 
 
-def with_error(text: str) -> Chooser:
+def _with_error(text: str) -> Chooser:
     """Chooses the letters whose reason or last error contains ``text``, in upper or lower case."""
     wanted = text.casefold()
 
@@ -56,17 +82,12 @@ def with_error(text: str) -> Chooser:
     return choose
 
 
-def with_same_error(error: str) -> Chooser:
+def _in_group(error: str) -> Chooser:
     """Chooses the letters of the groups with this ``error``."""
     return lambda message: error_of(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
 
 
-def with_name(pattern: str) -> Chooser:
-    """Chooses the letters with this name. ``*`` stands for any text."""
-    return lambda message: fnmatchcase(h.name_of(message.headers), pattern)
-
-
-def with_payload(text: str, whole: bool = False) -> Chooser:
+def _with_payload(text: str, whole: bool) -> Chooser:
     """Chooses the letters whose payload, as JSON, contains ``text``, in upper or lower case. With ``whole``, and if
     it is an email address, it must be a whole value."""
     value = Value(text)
@@ -76,9 +97,14 @@ def with_payload(text: str, whole: bool = False) -> Chooser:
     return lambda message: wanted in message.body.decode(errors="replace").casefold()
 
 
+def dead_letter_details(message: Message) -> Letter:
+    """Returns why and when an event became a dead letter."""
+    return letter(message, message.headers)
+
+
 def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progress) -> dict[str, list[Message]]:
-    """The letters with these ids, by id: several if there are copies. The beginning of an id is enough if it is
-    unique.
+    """Returns the letters with these ids, by id: several if there are copies. The beginning of an id is enough if it
+    is unique.
 
     Raises PostroomError if a beginning fits no letter, or several."""
     found: dict[str, dict[str, list[Message]]] = {beginning: {} for beginning in beginnings}
@@ -120,7 +146,7 @@ def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Pr
         nonlocal count
         if choose(message):
             count += 1
-            letters.append(letter(message, message.headers))
+            letters.append(dead_letter_details(message))
 
     sweep(broker, [queue], look, progress)
     return list(letters), count
@@ -144,7 +170,7 @@ def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
 
     def look(queue: str, message: Message) -> None:
         if choose(message):
-            latest = letter(message, message.headers)
+            latest = dead_letter_details(message)
             key = queue, error_of(latest.reason, latest.name)
             group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MAX_LISTED))
             found[key] = group
@@ -201,8 +227,22 @@ def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
     own = {name: value for name, value in letter.headers.items() if not name.startswith(h.PREFIX)}
     name = h.name_of(letter.headers) or None
     event = queue_json_publish(queue, data, urgent=h.urgent(letter.headers), name=name, headers=own, outbox=False)
-    move(broker, [queue], with_id(letter.id), SweepAction.DROP, lambda _: None)
+    drop_dead_letters(broker, [queue], with_id(letter.id))
     return event
+
+
+def requeue_dead_letters(
+    broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress = lambda _: None
+) -> int:
+    """Requeues the chosen letters of these queues, and returns how many. Raises BrokerError."""
+    return move(broker, queues, choose, SweepAction.REQUEUE, progress)
+
+
+def drop_dead_letters(
+    broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress = lambda _: None
+) -> int:
+    """Deletes the chosen letters of these queues, and returns how many. Raises BrokerError."""
+    return move(broker, queues, choose, SweepAction.DROP, progress)
 
 
 def move(broker: Broker, queues: Iterable[str], choose: Chooser, action: SweepAction, progress: Progress) -> int:

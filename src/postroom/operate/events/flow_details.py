@@ -20,7 +20,7 @@ from postroom.extensions.flows.record import NOTIFIED, Record, stored_in, taken_
 from postroom.extensions.results.results import Items, Results, Row, results_of
 from postroom.extensions.results.states import StepState
 
-from .flows import NOT_ENDED, STATES, Flow, StateName, find
+from .flows import NOT_ENDED, REWINDABLE, STATES, Flow, StateName, find, what
 
 MAX_STEPS: Final = 500
 """Steps of a flow that are shown: those that came last."""
@@ -57,6 +57,23 @@ class Step(Struct, frozen=True):
         """The fraction of this step's items that are done; None unless the step is still running."""
         return self.done / self.items if self.state == "begun" and self.items and self.done is not None else None
 
+    @property
+    def outcome(self) -> str:
+        """Its result, progress or error, in words."""
+        said = [f"notification {safe(self.notification)}" if self.notification else "", safe(self.result)]
+        if self.done is not None:
+            said.append(f"{self.done:,} done" if self.items is None else f"{self.done:,} of {self.items:,}")
+        if self.until is not None and self.state == "begun":
+            said.append(f"until {moment(self.until)}")
+        if self.error or self.failed:
+            failed = f"{self.failed:,} failed" if self.failed else "failed"
+            said.append(f"{failed}: {first_line(self.error)}" if self.error else failed)
+        if self.state == "cancelled":
+            said.append("cancelled")
+        if self.name.startswith("patched "):
+            said.append("takes the new code")
+        return ", ".join(filter(None, said))
+
 
 class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
@@ -68,6 +85,21 @@ class FlowEvent(Struct, frozen=True):
     traceback: str = ""
     progress: Progress | None = None
 
+    @property
+    def where(self) -> str:
+        """Where it is, or why it is dead, in words."""
+        error = first_line(self.error)
+        match self.state:
+            case "dead":
+                return error
+            case "running":
+                return f"its worker runs: {progress(self.progress)}" if self.progress else "its worker runs"
+            case "delayed":
+                return f"next attempt in {span(self.due)}, after {error}" if error else f"due in {span(self.due)}"
+            case "ready":
+                return "it waits for a worker"
+        return "a consumer has it"
+
 
 class Details(Struct, frozen=True):
     """A flow with its steps. ``event``: None if it is done, sleeps or waits, or if its event is not found."""
@@ -75,6 +107,21 @@ class Details(Struct, frozen=True):
     flow: Flow
     steps: list[Step]
     event: FlowEvent | None
+
+    @property
+    def situation(self) -> str:
+        """Where the flow's event is or, if it has none, what the flow waits for, in words."""
+        return self.event.where if self.event else what(self.flow)
+
+    @property
+    def checkpoints(self) -> list[Step]:
+        """The steps to which the flow can be rewound now."""
+        return [step for step in self.steps if step.checkpoint and self.flow.state in REWINDABLE]
+
+    @property
+    def has_all_steps(self) -> bool:
+        """Whether ``steps`` begins with the flow's first step."""
+        return not self.flow.turn and len(self.steps) < MAX_STEPS
 
 
 def look(broker: Broker, queue: str, beginning: str) -> Details | None:
@@ -205,35 +252,3 @@ def starting_events(broker: Broker, queue: str, most: int, states: Sequence[Stat
 
 def _event_in(row: Row) -> Message | None:
     return stored_in(row).record.event
-
-
-def where(event: FlowEvent) -> str:
-    """Describes where a flow's event is, or why it is dead."""
-    error = first_line(event.error)
-    match event.state:
-        case "dead":
-            return error
-        case "running":
-            return f"its worker runs: {progress(event.progress)}" if event.progress else "its worker runs"
-        case "delayed":
-            return f"next attempt in {span(event.due)}, after {error}" if error else f"due in {span(event.due)}"
-        case "ready":
-            return "it waits for a worker"
-    return "a consumer has it"
-
-
-def outcome(step: Step) -> str:
-    """Describes a step's result, progress or error."""
-    said = [f"notification {safe(step.notification)}" if step.notification else "", safe(step.result)]
-    if step.done is not None:
-        said.append(f"{step.done:,} done" if step.items is None else f"{step.done:,} of {step.items:,}")
-    if step.until is not None and step.state == "begun":
-        said.append(f"until {moment(step.until)}")
-    if step.error or step.failed:
-        failed = f"{step.failed:,} failed" if step.failed else "failed"
-        said.append(f"{failed}: {first_line(step.error)}" if step.error else failed)
-    if step.state == "cancelled":
-        said.append("cancelled")
-    if step.name.startswith("patched "):
-        said.append("takes the new code")
-    return ", ".join(filter(None, said))

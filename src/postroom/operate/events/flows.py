@@ -13,7 +13,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
 from postroom.core.publish.publish import refuse_on_a_loop
 from postroom.core.queues import registry
-from postroom.core.queues.queue import SIGNALS_SUFFIX, QueueLike
+from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, QueueLike
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
@@ -139,6 +139,11 @@ def counts(
     return {
         queue: {name: its[state] for state, name in STATES.items() if state in its} for queue, its in found.items()
     }
+
+
+def steps_queue_of_flow(queue: str) -> str:
+    """Returns the name of the queue that runs the parallel steps of this queue's flow."""
+    return queue + STEPS_SUFFIX
 
 
 def signalled_by(queue: str) -> str:

@@ -10,7 +10,7 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.brokers import mounts
 from postroom.core.outbox.database import MissingTables, Waiting
-from postroom.core.relay.sources import Source
+from postroom.core.relay.sources import Source, sources
 from postroom.errors import OutboxError
 
 READ_TIMEOUT = 5.0
@@ -47,12 +47,13 @@ def by_queue(outboxes: list[Outbox]) -> dict[str, Waiting]:
     return totals
 
 
-def look(sources: list[Source]) -> list[Outbox]:
-    """Asks all databases at the same time, so that one that hangs does not delay the others. Left out are read-only
-    replicas, and an outbox that is neither used nor has events."""
+def look(places: list[Source] | None = None) -> list[Outbox]:
+    """Reads these outboxes, by default those of the application, all at the same time, so that a database that hangs
+    does not delay the others. Left out are read-only replicas, and an outbox that is neither used nor has events."""
     from concurrent.futures import wait  # --help does without
 
-    answers = [(source, in_background(partial(read, source))) for source in sources]
+    places = sources() if places is None else places
+    answers = [(source, in_background(partial(read, source))) for source in places]
     wait([answer for _, answer in answers], READ_TIMEOUT)
     outboxes = [answer.result() if answer.done() else _silent(source) for source, answer in answers]
     return [outbox for outbox in outboxes if outbox is not None]

@@ -19,7 +19,6 @@ from postroom.core.history.attempt import Attempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
-from postroom.core.relay.sources import sources
 from postroom.errors import PostroomError
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
@@ -147,7 +146,7 @@ def search(
 def outbox_gaps(queue: str = "") -> list[str]:
     """Returns a sentence for each outbox that holds events of this queue, or of any, or that cannot be read."""
     gaps = []
-    for outbox in look(sources()):
+    for outbox in look():
         waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
         if waiting:
             gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting)}.")

@@ -109,15 +109,22 @@ def _discarded(its: Story, row: Row) -> list[Hit]:
     return [hit]
 
 
-def without_queue(broker: Broker, event: str) -> Story:
-    """Returns the story of an event that ``locate`` has not found, which has only gaps."""
+def find_event_story(broker: Broker, queue: str, beginning: str, seconds: float) -> Story:
+    """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
+    PostroomError if there are several."""
+    queue, event = _locate(broker, queue, beginning, seconds) or (queue, beginning)
+    return story(broker, queue, event, seconds) if queue else _without_queue(broker, event)
+
+
+def _without_queue(broker: Broker, event: str) -> Story:
+    """Returns the story of an event that ``_locate`` has not found, which has only gaps."""
     try:
         return Story("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
     except PostroomError as error:
         return Story("", event, gaps=[f"It may have finished, but the history could not be read: {error}"])
 
 
-def locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
+def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
     """Returns the queue and the whole id of the event whose id is this text, or else begins with it. ``queue`` may be
     empty. Raises PostroomError if there are several."""
     hits = search(broker, Query(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds).hits

@@ -21,7 +21,6 @@ from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
 from postroom.core.queues.schedule_doubts import doubt
-from postroom.core.relay.sources import sources
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import connect, settings
@@ -32,7 +31,7 @@ from postroom.operate.queue_names import known
 
 from .check_texts import SHARED_NEXT, how_long, shared_with
 from .listing import ListedQueue, in_broker
-from .problems import ProblemFinder, not_checked
+from .problems import ProblemFinder
 from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, is_abandoned, judged
 
 SLOW = 2.0  # seconds for an answer of the broker
@@ -61,7 +60,7 @@ def diagnose() -> Iterator[Finding]:
     yield from _settings(current)
     yield from _schedules()
     try:
-        for outbox in look(sources()):
+        for outbox in look():
             yield _outbox(outbox, about := f"outbox {outbox.name}")
             if outbox.risk and not outbox.error:
                 yield Finding.warning(about, outbox.risk)
@@ -215,7 +214,8 @@ def queues(broker: Broker) -> Iterator[Finding]:
             "queues", "none is declared and none is known to exist", "name the application with --app"
         )
     listed = in_broker(broker, names, starting=registry.assignments())
-    found = [each for each in ProblemFinder(broker).find(listed) if not _is_reported(each)]
+    finder = ProblemFinder(broker)
+    found = [each for each in finder.find(listed) if not _is_reported(each)]
     for state in listed.queues:
         yield from _declared(state)
         if its := [each for each in found if each.subject == state.queue]:
@@ -223,7 +223,7 @@ def queues(broker: Broker) -> Iterator[Finding]:
         elif not any(each.queue == state.queue for each in found):
             yield from _without_problem(state)
     yield from (_finding(each, None) for each in found if each.subject not in names)
-    if registry.queues() and (gaps := not_checked(broker)):  # without an application, ``diagnose`` has warned
+    if registry.queues() and (gaps := finder.not_checked()):  # without an application, an earlier finding has warned
         yield Finding.ok("queues", gaps)
 
 

@@ -6,12 +6,11 @@ from postroom.base.policy.report import Running
 from postroom.core.publish.publish import refuse_on_a_loop
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
-from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, UnknownQueue
 from postroom.operate.events.outbox import look
 
-from .listing import NOT_MADE, ListedQueue, listing, with_flows
+from .listing import ListedQueue, listing
 
 
 class QueueFigures(Struct, frozen=True):
@@ -51,13 +50,12 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     names = [each if isinstance(each, str) else registry.queue(each).name for each in queues]
     if not names and not broker().sees_inside:
         current().registry.import_workers()
-    outboxes = look(sources())
+    outboxes = look()
     try:
-        found = listing(broker(), names, outboxes)
+        listed = listing(broker(), names, outboxes, flows=True).queues
     except UnknownQueue:
         current().registry.import_workers()
-        found = listing(broker(), names, outboxes)
-    listed = with_flows(broker(), found).queues
+        listed = listing(broker(), names, outboxes, flows=True).queues
     for state in listed:
         if state.error is not None:
             raise BrokerError(state.error)
@@ -65,10 +63,10 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
 
 
 def of_listed(state: ListedQueue) -> QueueFigures:
-    """The figures of a queue for which the broker has answered. One that does not exist yet is empty."""
+    """Returns the figures of a queue for which the broker has answered. One that does not exist yet is empty."""
     outbox = state.outbox
     return QueueFigures(
-        **structs.asdict(state.figures or NOT_MADE),
+        **structs.asdict(state.figures_or_empty),
         queue=state.queue,
         running=state.running,
         put_off=state.put_off,

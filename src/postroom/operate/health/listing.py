@@ -14,7 +14,7 @@ from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
-from postroom.operate.events import flows
+from postroom.operate.events.flows import counts
 from postroom.operate.events.outbox import NOTHING, Outbox, by_queue
 from postroom.operate.queue_names import check, known
 
@@ -35,6 +35,11 @@ class ListedQueue(Struct):
     reports: list[WorkerReport] = []
     waiting_flows: int = 0
     asked: bool = False
+
+    @property
+    def figures_or_empty(self) -> Figures:
+        """``figures``, or those of a queue that does not exist yet."""
+        return self.figures or NOT_MADE
 
     @property
     def clear(self) -> float | None:
@@ -68,10 +73,16 @@ class Listing(Struct):
 
 
 def listing(
-    broker: Broker, queues: list[str], outboxes: list[Outbox], age: float = 0.0, everyone: bool = False
+    broker: Broker,
+    queues: list[str],
+    outboxes: list[Outbox],
+    age: float = 0.0,
+    everyone: bool = False,
+    flows: bool = False,
 ) -> Listing:
-    """The state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in the
-    outboxes. ``age``: as for ``Broker.all_figures``. ``everyone``: as for ``Broker.reports``.
+    """Returns the state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in
+    the outboxes. ``age``: as for ``Broker.all_figures``. ``everyone``: as for ``Broker.reports``. ``flows``: whether
+    to count the flows that wait.
 
     Raises BrokerError if nothing waits there either, UnknownQueue, and PostroomError if no queue is known."""
     waits = by_queue(outboxes)
@@ -86,7 +97,7 @@ def listing(
         none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING
         for state in listed.queues:
             state.outbox = waits.get(state.queue, none)
-    return listed
+    return with_flows(broker, listed) if flows else listed
 
 
 def _of_broker(broker: Broker, queues: list[str], waits: dict[str, Waiting], age: float, everyone: bool) -> Listing:
@@ -112,7 +123,7 @@ def with_flows(broker: Broker, listed: Listing) -> Listing:
     if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
         return listed  # the application's database may have no table for them
     try:
-        found = flows.counts(broker, [state.queue for state in listed.queues], ["waiting"])
+        found = counts(broker, [state.queue for state in listed.queues], ["waiting"])
     except PostroomError as error:
         import logging  # --help does without
 

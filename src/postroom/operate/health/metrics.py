@@ -7,11 +7,11 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from copy import copy
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
 import msgspec
 
@@ -34,7 +34,33 @@ RETRY_INTERVAL: Final = 2.0
 """Seconds until the next attempt, if the broker is unavailable."""
 
 
-class Interval(Outcomes):
+class AttemptCounts(Outcomes):
+    """Some attempts by outcome, with the sums that people are shown."""
+
+    @classmethod
+    def total(cls, parts: Iterable[Outcomes]) -> Self:
+        """Returns the sum of these counts."""
+        total = cls()
+        for part in parts:
+            total.add_outcomes(part)
+        return total
+
+    @property
+    def finished(self) -> int:
+        """The attempts that have ended without an error."""
+        return self.consumed + self.retried + self.dropped
+
+    @property
+    def failed_or_buried(self) -> int:
+        return self.failed + self.buried
+
+    @property
+    def mean_duration(self) -> float | None:
+        """The mean run time of the consumed events; None if there are none."""
+        return self.seconds / self.consumed if self.consumed else None
+
+
+class Interval(AttemptCounts):
     """A queue's attempts in some time. ``starts`` counts the events that started for the first time, and ``waited``
     is their total time from publish to start."""
 
@@ -47,7 +73,7 @@ class Interval(Outcomes):
         self.waited += counts.waited
 
 
-class Release(Outcomes):
+class Release(AttemptCounts):
     """A queue's attempts under one release. ``name`` is empty for consumers without one. ``first`` and ``latest`` are
     the times of its first and its latest record. ``deployed`` is false if it may have run for long before ``first``,
     because no record of another release precedes it."""
@@ -104,11 +130,14 @@ class MetricsReader:
             # Queues that were only used on the day before have zeros.
             return {queue: copy(today.get(queue, Counts())) for queue in [*yesterday, *today]}
 
-    def today_by_name(self) -> dict[str, dict[str, Outcomes]]:
+    def today_by_name(self) -> dict[str, dict[str, AttemptCounts]]:
         """The numbers of ``today`` for the events that have a name, by queue and name."""
         with self._lock:
             (today,) = self._numbers.summary.named.latest()
-            return {queue: {name: copy(named[name]) for name in sorted(named)} for queue, named in today.items()}
+            return {
+                queue: {name: AttemptCounts.total([named[name]]) for name in sorted(named)}
+                for queue, named in today.items()
+            }
 
     def last_hour(self, queue: str) -> list[Interval]:
         """Returns the numbers of a queue, or of ``ALL``, in 60 buckets of a minute, the oldest first. They are not
@@ -127,7 +156,7 @@ class MetricsReader:
         with self._lock:
             for step in self._numbers.summary.minutes.latest():
                 for queue, its in step.items():
-                    found[queue] += its.consumed + its.failed + its.retried + its.buried + its.dropped
+                    found[queue] += its.finished + its.failed_or_buried
         return dict(found)
 
     def releases(self, queue: str) -> list[Release]:

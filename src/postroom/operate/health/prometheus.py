@@ -8,14 +8,13 @@ from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker, Figures
 from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
-from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError
 from postroom.operate.events import outbox
 from postroom.operate.events.outbox import Outbox
 
 from . import run_checks
-from .listing import ListedQueue, Listing, listing, with_flows
+from .listing import ListedQueue, Listing, listing
 from .metrics import MetricsReader
 from .problems import ProblemFinder
 
@@ -29,11 +28,11 @@ Samples = Iterable[tuple[Mapping[str, str], float | None]]
 
 
 def read(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
-    """All numbers now. While the broker is away, only the problems, the outboxes and live connections. Raises
+    """Returns all numbers. While the broker is away, only the problems, the outboxes and live connections. Raises
     PostroomError if no queue is known."""
-    outboxes = outbox.look(sources())
+    outboxes = outbox.look()
     try:
-        listed = with_flows(broker, listing(broker, [], outboxes))
+        listed = listing(broker, [], outboxes, flows=True)
     except BrokerError:
         listed = Listing([], None)
     up = listed.delayed is not None or any(state.figures for state in listed.queues)

@@ -3,7 +3,7 @@ describes their state."""
 
 import http.client
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct, structs
@@ -151,6 +151,12 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
     return statuses
 
 
+def worker_status(state: ListedQueue) -> Problem:
+    """Returns what the check ``worker`` says about a queue."""
+    (status,) = judged(state, JUDGES["worker"], declared_bounds(state.queue))
+    return status
+
+
 def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -> list[Measure]:
     queue = state.queue
     if what == "consumers":
@@ -169,18 +175,9 @@ def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -
 
 
 def declared_bounds(queue: str) -> Bounds:
+    """Returns the thresholds that a queue's worker declares, or the default ones."""
     assignment = registry.assignments().get(queue)
     return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
-
-
-def all_of(queues: list[str]) -> str:
-    """Returns the subject for a status that concerns these queues, or all queues."""
-    names = queues or [queue.name for queue in registry.queues()]
-    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
-
-
-def worst_first(statuses: Iterable[Problem]) -> list[Problem]:
-    return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
 
 
 def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:

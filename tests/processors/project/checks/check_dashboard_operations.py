@@ -63,7 +63,7 @@ def measured(ago: float, release: str = "", **queues: Counts) -> None:
 def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Attempt], None]:
     """Adds an attempt to the history that the schedules' page reads."""
     store = HistoryStore(broker(), HistoryOptions(f"sqlite:///{tmp_path}/history.db"))
-    monkeypatch.setattr("postroom.django.dashboard.schedules.store_of", lambda _: store)
+    monkeypatch.setattr("postroom.operate.health.schedule_attempts.store_of", lambda _: store)
     return lambda attempt: store.append(
         store.pack([attempt]), [GapRow(new_id(), attempt.ended, attempt.ended, "", "")]
     )

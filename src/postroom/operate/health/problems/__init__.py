@@ -1,6 +1,6 @@
 """The list of problems, which the dashboard, ``doctor``, ``check``, alerts and metrics all show."""
 
-from .finder import ProblemFinder, not_checked
+from .finder import ProblemFinder
 from .surroundings import of_policies
 
-__all__ = ["ProblemFinder", "not_checked", "of_policies"]
+__all__ = ["ProblemFinder", "of_policies"]

@@ -103,6 +103,22 @@ class ProblemFinder:
         self._letters.keep_only({each.queue for each in found if each.state is CheckState.DEAD_LETTERS})
         return [*found, *queues.growing_memory(list(states.values()))]
 
+    def not_checked(self, *, all_queues: bool = True) -> str:
+        """Returns what the list cannot cover in this process, or an empty string. ``all_queues`` is False if only
+        certain queues were asked for."""
+        gaps = []
+        if settings().app is None and not registry.assignments() and current().database is None:
+            gaps.append(
+                "schedules and the application's database were not checked, because no application is named "
+                "with --app"
+            )
+        if not self._broker.sees_inside and not self._broker.queues():
+            what = "policies and queues that the application does not declare" if all_queues else "policies"
+            is_set = settings().management
+            why = ", which does not answer or lists no queue" if is_set else " (the setting management)"
+            gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
+        return "; ".join(gaps)
+
     def _complete(self, listed: Listing) -> dict[str, ListedQueue]:
         """Returns the queues to check. If one has no consumer, it asks those that cannot start, which say why."""
         assigned = registry.assignments()
@@ -140,21 +156,6 @@ class ProblemFinder:
         if kinds.isdisjoint(BACKLOGS):
             found += queues.slow(state, minutes)
         return [*found, *queues.cut_off(state, self._past.cut_offs(queue))]
-
-
-def not_checked(broker: Broker, *, all_queues: bool = True) -> str:
-    """Returns what the list cannot cover in this process, or an empty string. ``all_queues`` is False if only certain
-    queues were asked for."""
-    gaps = []
-    if settings().app is None and not registry.assignments() and current().database is None:
-        gaps.append(
-            "schedules and the application's database were not checked, because no application is named with --app"
-        )
-    if not broker.sees_inside and not broker.queues():
-        what = "policies and queues that the application does not declare" if all_queues else "policies"
-        why = ", which does not answer or lists no queue" if settings().management else " (the setting management)"
-        gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
-    return "; ".join(gaps)
 
 
 def _is_paused(state: ListedQueue) -> bool:

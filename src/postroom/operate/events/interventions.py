@@ -1,0 +1,20 @@
+"""Stops running events, and runs delayed ones now. All functions raise BrokerError."""
+
+from postroom.base.wire.headers import was_rescheduled
+from postroom.brokers.base import Broker
+from postroom.brokers.questions import Cancelling
+
+
+def stop_running_event(broker: Broker, queue: str, event_id: str) -> bool:
+    """Asks the consumers to stop an event and make it a dead letter. Returns whether one of them does."""
+    return bool(broker.cancel_in_hand(queue, event_id, Cancelling.BURY))
+
+
+def retry_delayed_event(broker: Broker, queue: str, event_id: str) -> bool:
+    """Makes a delayed event due now. Returns whether it was delayed."""
+    return broker.make_due(queue, lambda message: message.id == event_id) > 0
+
+
+def retry_failed_events(broker: Broker, queue: str) -> int:
+    """Makes the delayed events due that have failed or that limits have postponed, and returns how many."""
+    return broker.make_due(queue, lambda message: was_rescheduled(message.headers))

@@ -1,0 +1,21 @@
+"""Finds in the history how a schedule's latest event has fared."""
+
+from postroom.brokers.base import Broker
+from postroom.core.history.attempt import Attempt
+from postroom.core.history.store import store_of
+from postroom.core.runtime.extension import PlannedSchedule
+
+
+def latest_attempt_of_schedule(broker: Broker, plan: PlannedSchedule, only_publishes: bool) -> Attempt | None:
+    """Returns the latest attempt of a schedule that the history has. If the schedule's worker ``only_publishes``
+    another event, the attempt of that event is returned, and none before it has run."""
+    store = store_of(broker)
+    if plan.name is not None:
+        found = store.find(id=plan.event, queues=[plan.queue], limit=1) if plan.event else []
+    else:
+        # The latest event may not have run yet, so this reaches back one period further.
+        since = 2 * plan.latest.timestamp() - plan.next.timestamp() if plan.latest and plan.next else 0.0
+        found = store.find(queues=[plan.queue], since=since, limit=1)
+    if found and only_publishes and found[0].outcome == "consumed":
+        found = store.find(parent=found[0].id, limit=1)
+    return found[0] if found else None
