@@ -103,7 +103,7 @@ def test_the_numbers_and_what_runs(stage: Stage) -> None:
     stage.until(lambda: "serving" in stage.log(server))
     (url,) = re.findall(r"http:\S+", stage.log(server))
     with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
-        assert answer.headers["Content-Type"] == prometheus.KIND
+        assert answer.headers["Content-Type"] == prometheus.PROMETHEUS_CONTENT_TYPE
         assert 'postroom_in_hand_events{queue="plain"} 1\n' in answer.read().decode()
     assert stage.stop(server) == 0
     stage.open_gate()

@@ -424,7 +424,7 @@ django.setup()
 call_command("migrate", verbosity=0)
 from postroom import Queue, queue_json_publish
 from postroom.errors import OutboxError
-from postroom.operate.events.outbox import look
+from postroom.operate.events.outbox import read_outboxes
 from postroom.core.relay.sources import sources
 try:
     with transaction.atomic():
@@ -432,7 +432,7 @@ try:
     print("published")
 except OutboxError as error:
     print(error)
-outbox = look(sources())[0]
+outbox = read_outboxes(sources())[0]
 print(bool(outbox.error))
 print(outbox.risk)
 """

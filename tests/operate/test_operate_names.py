@@ -49,7 +49,7 @@ def test_a_name_follows_its_event(stage: Stage) -> None:
     history = MetricsReader(stage.broker)
     try:
         assert history.wait(PATIENCE)
-        metrics = prometheus.read(stage.broker, history, ProblemFinder(stage.broker))
+        metrics = prometheus.prometheus_text(stage.broker, history, ProblemFinder(stage.broker))
         assert [each.name for each in store_of(stage.broker).find(id=good)] == ["shop.mail"]
     finally:
         history.close()

@@ -13,7 +13,7 @@ from postroom import configure
 from postroom.core.relay.sources import sources
 from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
-from postroom.operate.events.outbox import look
+from postroom.operate.events.outbox import read_outboxes
 from postroom.sqlalchemy import bind
 from testbed.database import Database
 from tests.sqlalchemy.shop import Order, Shop, on_postgres, on_sqlite, opened
@@ -33,7 +33,7 @@ def test_the_bound_database_may_be_the_broker(shop: Shop, bind_first: bool) -> N
         step()
     shop.publish(1)
     assert (runtime.settings().broker, shop.arrived()) == (shop.address, [1])
-    assert look(sources()) == []  # it needs no relay
+    assert read_outboxes(sources()) == []  # it needs no relay
 
 
 @on_sqlite
@@ -68,7 +68,7 @@ def test_with_another_broker_the_outbox_is_created_and_relayed(shop: Shop) -> No
         shop.publish("a session in the transaction of a connection")
         session.commit()
     assert shop.arrived() == ["session", "connection", "a session in the transaction of a connection"]
-    assert [(each.name, each.waiting, each.error) for each in look(sources())] == [("default", {}, "")]
+    assert [(each.name, each.waiting, each.error) for each in read_outboxes(sources())] == [("default", {}, "")]
 
 
 @on_postgres

@@ -46,9 +46,9 @@ def broker_for(args: Any) -> Broker:
     current = settings_for(args)
     if current.app is not None:
         from postroom.core.queues import unused_broker
-        from postroom.operate.import_application import load
+        from postroom.operate import load_application
 
-        load(current.app)
+        load_application(current.app)
         current = runtime.settings()
         if warning := unused_broker.warning(current):
             show(f"postroom: {warning}", file=sys.stderr)
@@ -60,10 +60,10 @@ def broker_for(args: Any) -> Broker:
 
 def broker_with_queue(args: Any) -> Broker:
     """Returns the broker, and raises UnknownQueue if the queue ``args.name`` does not exist."""
-    from postroom.operate.queue_names import check
+    from postroom.operate import require_queue
 
     broker = broker_for(args)
-    check(broker, args.name)
+    require_queue(broker, args.name)
     return broker
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from postroom.base.formatting import moment, span
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.events import audit
+from postroom.operate.events import audit_entries, audit_retention
 
 from .app_and_broker import broker_for
 from .input import positive
@@ -19,7 +19,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    entries = audit.entries(broker, args.n, args.name)[::-1]
+    entries = audit_entries(broker, args.n, args.name)[::-1]
     if args.json:
         for entry in entries:
             show(json_line(entry))
@@ -29,4 +29,4 @@ def run(args: Any) -> None:
         for each in entries
     ]
     shown = table(("WHEN", "WHO", "WHERE", "WHAT", "WHY"), rows)
-    show(shown or f"no change is recorded in the last {span(audit.retention(broker))}")
+    show(shown or f"no change is recorded in the last {span(audit_retention(broker))}")

@@ -9,7 +9,7 @@ from typing import Any
 
 from postroom.base.text.printable import safe, show
 from postroom.brokers.base import Broker
-from postroom.operate.events.purge import cancel
+from postroom.operate.events import cancel_waiting_event
 
 from .app_and_broker import broker_with_queue
 from .recording import add_reason, record
@@ -28,7 +28,7 @@ def run(args: Any) -> int:
     broker = broker_with_queue(args)
 
     def act(id: str) -> bool | None:
-        if (result := cancel(broker, args.name, id)) is not False:
+        if (result := cancel_waiting_event(broker, args.name, id)) is not False:
             record(broker, args, "cancel", args.name, f"cancelled {id} of {args.name}")
         return result
 

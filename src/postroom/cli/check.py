@@ -20,10 +20,16 @@ from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.health import run_checks
-from postroom.operate.health.queue_checks import check_queues
-from postroom.operate.health.run_checks import CheckResult, Measure
-from postroom.operate.import_application import load
+from postroom.operate import load_application
+from postroom.operate.health import (
+    OUTBOX_BOUNDS,
+    CheckResult,
+    Measure,
+    check_live_servers,
+    check_outbox,
+    check_queues,
+    declared_bounds,
+)
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
@@ -69,7 +75,7 @@ def add_arguments(parser: Any) -> None:
         default=Bounds().dead,
         help="WARNING if there are more dead letters than this",
     )
-    warning, critical = run_checks.LATE
+    warning, critical = OUTBOX_BOUNDS
     add_seconds(parser, "--warning", warning, "only for outbox: WARNING if an event has waited longer")
     add_seconds(parser, "--critical", critical, "only for outbox: CRITICAL if an event has waited longer")
     parser.add_argument("--cron", metavar="FILE", help="also write the result into a file, for a passive check")
@@ -120,7 +126,7 @@ def _subject(queues: list[str]) -> str:
 
 def _of_queues(args: Any) -> CheckResult:
     def bounds(queue: str) -> Bounds:
-        declared = run_checks.declared_bounds(queue)
+        declared = declared_bounds(queue)
         return structs.replace(
             declared,
             burst=args.burst or declared.burst,
@@ -138,8 +144,8 @@ def _of_outbox(args: Any) -> CheckResult:
         raise UsageError("--warning must not be above --critical")
     current = settings_for(args)
     if current.app is not None:
-        load(current.app)
-    return run_checks.outbox(args.names, (args.warning, args.critical))
+        load_application(current.app)
+    return check_outbox(args.names, (args.warning, args.critical))
 
 
 def _of_live_servers(args: Any) -> CheckResult:
@@ -149,11 +155,11 @@ def _of_live_servers(args: Any) -> CheckResult:
         raise UsageError(f"which live server? {error}") from None
     current = settings_for(args)
     if current.app is not None and not places:
-        load(current.app)
+        load_application(current.app)
         if settings().live_secret is None:
             what = "not used, as there is no setting live_secret"
             return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
-    return run_checks.live(places or [("127.0.0.1", settings().live_port)])
+    return check_live_servers(places or [("127.0.0.1", settings().live_port)])
 
 
 def _forbidden_file() -> str | None:

@@ -17,7 +17,18 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.core.queues.dead_letter import Letter
-from postroom.operate.events import dead
+from postroom.operate.events import (
+    LetterChooser,
+    choose_dead_letters,
+    dead_letter_details,
+    drop_dead_letters,
+    find_dead_letters,
+    group_dead_letters,
+    list_dead_letters,
+    pin_dead_letters,
+    queues_with_dead_letters,
+    requeue_dead_letters,
+)
 
 from .app_and_broker import broker_for, broker_with_queue
 from .errors import UsageError
@@ -85,10 +96,10 @@ def _check_arguments(args: Any) -> None:
         )
 
 
-def _chooser(args: Any) -> dead.Chooser:
+def _chooser(args: Any) -> LetterChooser:
     """Returns the filter for ``--error``, ``--payload``, ``--name`` or ``--all``. Ids are handled separately."""
     whole = args.action == "drop"
-    return dead.choose_dead_letters(name=args.event_name, error=args.error, payload=args.payload, whole=whole)
+    return choose_dead_letters(name=args.event_name, error=args.error, payload=args.payload, whole=whole)
 
 
 def _with_text(args: Any) -> str:
@@ -102,7 +113,7 @@ def _list(broker: Broker, args: Any) -> int:
     if args.name is None:
         return _list_groups(broker, args, chooser)
     with Progress("dead letters") as progress:
-        letters, total = dead.latest(broker, args.name, chooser, args.n, progress)
+        letters, total = list_dead_letters(broker, args.name, chooser, args.n, progress)
     if args.json:
         for each in letters:
             show(json_line(each))
@@ -115,9 +126,9 @@ def _list(broker: Broker, args: Any) -> int:
     return 0
 
 
-def _list_groups(broker: Broker, args: Any, chooser: dead.Chooser) -> int:
+def _list_groups(broker: Broker, args: Any, chooser: LetterChooser) -> int:
     with Progress("dead letters") as progress:
-        groups = dead.groups(broker, dead.queues_with_letters(broker), chooser, progress)
+        groups = group_dead_letters(broker, queues_with_dead_letters(broker), chooser, progress)
     groups.sort(key=lambda each: (each.queue, -each.count))
     if args.json:
         for group in groups:
@@ -142,7 +153,7 @@ def _reason(its: Letter) -> str:
 
 def _show(broker: Broker, args: Any) -> int:
     with Progress("dead letters") as progress:
-        (messages,) = dead.find(broker, args.name, args.ids, progress).values()
+        (messages,) = find_dead_letters(broker, args.name, args.ids, progress).values()
     for message in messages:
         show(json_line(_fields(message)) if args.json else _page(message))
     return 0
@@ -150,7 +161,7 @@ def _show(broker: Broker, args: Any) -> int:
 
 def _fields(message: Message) -> dict[str, Any]:
     return {
-        **msgspec.structs.asdict(dead.dead_letter_details(message)),
+        **msgspec.structs.asdict(dead_letter_details(message)),
         "last_error": h.text(message.headers, h.LAST_ERROR),
         "traceback": h.text(message.headers, h.TRACEBACK),
         "headers": message.headers,
@@ -159,7 +170,7 @@ def _fields(message: Message) -> dict[str, Any]:
 
 
 def _page(message: Message) -> str:
-    dead_letter = dead.dead_letter_details(message)
+    dead_letter = dead_letter_details(message)
     lines = [
         f"id            {safe(dead_letter.id)}",
         *([f"name          {safe(dead_letter.name)}"] if dead_letter.name else []),
@@ -186,17 +197,17 @@ def _page(message: Message) -> str:
 
 def _requeue_or_drop(broker: Broker, args: Any) -> int:
     drops = args.action == "drop"
-    move, done = (dead.drop_dead_letters, "dropped") if drops else (dead.requeue_dead_letters, "requeued")
+    move, done = (drop_dead_letters, "dropped") if drops else (requeue_dead_letters, "requeued")
     where = args.name or "all queues"
-    queues = dead.queues_with_letters(broker) if args.name is None else [args.name]
+    queues = queues_with_dead_letters(broker) if args.name is None else [args.name]
     choose = _chooser(args)
     if args.ids:
         with Progress("dead letters") as progress:
-            ids = dead.find(broker, args.name, args.ids, progress)
-        choose = dead.choose_dead_letters(ids=ids)
+            ids = find_dead_letters(broker, args.name, args.ids, progress)
+        choose = choose_dead_letters(ids=ids)
     elif drops and not args.yes:
         with Progress("dead letters") as progress:
-            choose, number = dead.pinned(broker, queues, choose, progress)
+            choose, number = pin_dead_letters(broker, queues, choose, progress)
         which = counted(number, "dead letter") + (", all of them," if args.all else _with_text(args))
         if number and not confirmed(f"{where}: {which} will be gone for good. Drop?", False):
             show("nothing was dropped", file=sys.stderr)

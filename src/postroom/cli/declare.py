@@ -19,9 +19,9 @@ from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, REVOKED
-from postroom.operate.events.audit import AUDIT
-from postroom.operate.health.alerts import STREAM
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import AUDIT_STREAM
+from postroom.operate.health import ALERTS_STREAM
 
 from .app_and_broker import broker_for
 
@@ -34,7 +34,7 @@ def run(args: Any) -> None:
     """Declares the queues, and the streams for metrics, live events and schedules, and prints their names."""
     broker = broker_for(args)
     for name in args.names:
-        check(broker, name)
+        require_queue(broker, name)
     names = args.names or [queue.name for queue in registry.queues()]
     if not names:
         raise PostroomError("which queues? Name the application with --app MODULE (or POSTROOM_APP), or the queues")
@@ -56,9 +56,9 @@ def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
         if settings().live_secret is not None:
             yield from (EVENTS, REVOKED, heartbeat.STREAM)
         if not broker.sees_inside:
-            yield from (CANCELLED, AUDIT)
+            yield from (CANCELLED, AUDIT_STREAM)
         if settings().alerts is not None:
-            yield STREAM
+            yield ALERTS_STREAM
     for name, assignment in registry.assignments().items():
         if assignment.schedule is not None and (not queues or name in queues):
             yield stream_of(name)

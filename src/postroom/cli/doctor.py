@@ -5,7 +5,7 @@ from typing import Any
 
 from postroom.base.finding import Finding
 from postroom.base.text.printable import json_line, safe, safe_record
-from postroom.operate.health.doctor import diagnose
+from postroom.operate.health import diagnose_application
 
 from .app_and_broker import settings_for
 from .verbs import typed
@@ -21,7 +21,7 @@ def run(args: Any) -> int:
     """Prints the findings, and returns exit status 1 if any is a problem."""
     settings_for(args)
     problems = 0
-    for finding in diagnose():
+    for finding in diagnose_application():
         problems += finding.level == "problem"
         print(json_line(finding) if args.json else _line(finding), flush=True)
     return int(problems > 0)

@@ -13,8 +13,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import Attempt
 from postroom.errors import PostroomError
-from postroom.operate.events.story import Story, find_event_story
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import EventStory, find_event_story
 
 from .app_and_broker import broker_for
 from .search import hit_fields, hit_table
@@ -32,14 +32,14 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     broker = broker_for(args)
     if args.name:
-        check(broker, args.name)
+        require_queue(broker, args.name)
     its = find_event_story(broker, args.name, args.id, TIMEOUT)
     if its.now is None:
         raise PostroomError(" ".join([f"nothing is known about the event {its.id!r}.", *its.gaps]))
     show(json_line(_fields(its)) if args.json else _page(its))
 
 
-def _fields(its: Story) -> dict[str, Any]:
+def _fields(its: EventStory) -> dict[str, Any]:
     assert its.now is not None
     assert its.children is not None
     return hit_fields(structs.replace(its.now, body=its.body, fields=its.fields)) | {
@@ -56,7 +56,7 @@ def _fields(its: Story) -> dict[str, Any]:
     }
 
 
-def _page(its: Story) -> str:
+def _page(its: EventStory) -> str:
     assert its.now is not None
     assert its.children is not None
     now = its.now

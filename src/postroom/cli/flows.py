@@ -12,9 +12,18 @@ from postroom.base.formatting import UNKNOWN, count, moment, span
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events import flow_details, flows
-from postroom.operate.events.flow_details import Step
-from postroom.operate.queue_names import known
+from postroom.operate import known_queues
+from postroom.operate.events import (
+    FLOW_IS_CANCELLING,
+    FLOW_IS_RESUMING,
+    UNFINISHED_FLOW_STATES,
+    FlowStep,
+    count_flows,
+    flows_by_state,
+    inspect_flow,
+    rewind_to_step,
+    summarize_flow,
+)
 
 from .app_and_broker import broker_for, broker_with_queue
 from .input import positive
@@ -44,7 +53,7 @@ def run(args: Any) -> None:
         if args.id is None:
             raise PostroomError("--rewind is for one flow: give its queue and its whole id")
         broker = broker_with_queue(args)
-        flows.rewind(broker, args.name, args.id, args.rewind)
+        rewind_to_step(broker, args.name, args.id, args.rewind)
         record(broker, args, "rewind", args.name, f"rewound {args.id} of {args.name} to step {args.rewind}")
         return show(f"{safe(args.id)} runs again from step {safe(args.rewind)}")
     if args.name is None:
@@ -54,38 +63,38 @@ def run(args: Any) -> None:
 
 
 def _count(broker: Broker, args: Any) -> None:
-    names = known(broker)
+    names = known_queues(broker)
     if not names and not broker.sees_inside:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
-    counts = flows.counts(broker, names)
+    counts = count_flows(broker, names)
     if args.json:
         for queue, states in counts.items():
-            show(json_line({"queue": queue, **{state: states.get(state, 0) for state in flows.NOT_ENDED}}))
+            show(json_line({"queue": queue, **{state: states.get(state, 0) for state in UNFINISHED_FLOW_STATES}}))
     else:
         rows = [
-            [safe(queue), *(count(states.get(state, 0)) for state in flows.NOT_ENDED)]
+            [safe(queue), *(count(states.get(state, 0)) for state in UNFINISHED_FLOW_STATES)]
             for queue, states in counts.items()
         ]
-        heads = ("QUEUE", *map(str.upper, flows.NOT_ENDED))
+        heads = ("QUEUE", *map(str.upper, UNFINISHED_FLOW_STATES))
         show(table(heads, rows, right=range(1, 5)) or "no flow has begun and not ended")
 
 
 def _list(broker: Broker, args: Any) -> None:
-    listed = flows.latest(broker, args.name, args.n)
+    listed = flows_by_state(broker, args.name, args.n)
     if args.json:
         for flow in listed:
             show(json_line(flow))
         return
-    rows = [[safe(flow.id), flow.state, span(flow.age), flows.summary(flow)] for flow in listed]
+    rows = [[safe(flow.id), flow.state, span(flow.age), summarize_flow(flow)] for flow in listed]
     shown = table(("ID", "STATE", "FOR", ""), rows, right=(2,), fit=True)
     show(shown or f"no flow of {args.name} has begun and not ended")
-    for state, number in flows.counts(broker, [args.name]).get(args.name, {}).items():
+    for state, number in count_flows(broker, [args.name]).get(args.name, {}).items():
         if number > args.n:
             show(f"{state}: the longest {args.n} of {number:,}")
 
 
 def _show(broker: Broker, args: Any) -> None:
-    its = flow_details.look(broker, args.name, args.id)
+    its = inspect_flow(broker, args.name, args.id)
     if its is None:
         raise PostroomError(
             f"queue {args.name!r} has no flow whose id begins with {args.id!r}: it has ended long ago, was deleted, "
@@ -99,10 +108,10 @@ def _show(broker: Broker, args: Any) -> None:
         since = f" for {span(flow.age)}, since {moment(flow.since)}"
     lines = [f"id         {safe(flow.id)}", f"state      {flow.state}{since}"]
     if what := its.situation:
-        label = "now" if what == flows.RESUMING else LABELS.get(flow.state, "")
+        label = "now" if what == FLOW_IS_RESUMING else LABELS.get(flow.state, "")
         lines.append(f"{label:9}  {what}")
     if flow.cancelling:
-        lines.append(f"{'':9}  it is {flows.CANCELLING}")
+        lines.append(f"{'':9}  it is {FLOW_IS_CANCELLING}")
     if flow.turn:
         lines.append(f"restarts   {flow.turn:,}")
     if its.steps:
@@ -115,6 +124,6 @@ def _show(broker: Broker, args: Any) -> None:
     show("\n".join(lines))
 
 
-def _row(step: Step) -> list[str]:
+def _row(step: FlowStep) -> list[str]:
     ended = UNKNOWN if step.state in ("begun", "cancelled") else moment(step.at)
     return [safe(step.name), ended, ": ".join(filter(None, (safe(step.function), step.outcome)))]

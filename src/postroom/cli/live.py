@@ -30,7 +30,7 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     app = application_for(args)
-    from postroom.operate.import_application import load
+    from postroom.operate import load_application
 
     from .log import log_to_stderr
 
@@ -39,7 +39,7 @@ def run(args: Any) -> None:
         from postroom.live.server import LiveServer
     except ImportError as error:
         raise PostroomError(f"live events need further packages: pip install 'postroom[live]' ({error})") from None
-    load(app)
+    load_application(app)
     current = settings()
     if current.live_secret is None:
         raise SettingsError(

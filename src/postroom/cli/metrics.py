@@ -31,24 +31,28 @@ def add_arguments(parser: Any) -> None:
 
 def run(args: Any) -> None:
     broker = broker_for(args)
-    from postroom.operate.health import backlog, prometheus
-    from postroom.operate.health.metrics import MetricsReader
-    from postroom.operate.health.problems import ProblemFinder
+    from postroom.operate.health import (
+        PROMETHEUS_CONTENT_TYPE,
+        MetricsReader,
+        ProblemFinder,
+        backlog_as_json,
+        prometheus_text,
+    )
 
     finder = ProblemFinder(broker)
     history = MetricsReader(broker)
     try:
         if args.serve is not None:
             pages = {
-                "/metrics": lambda: prometheus.read(broker, history, finder),
-                "/backlog": lambda: backlog.as_json(broker),
+                "/metrics": lambda: prometheus_text(broker, history, finder),
+                "/backlog": lambda: backlog_as_json(broker),
             }
-            asyncio.run(_serve(args.serve, pages, prometheus.KIND))
+            asyncio.run(_serve(args.serve, pages, PROMETHEUS_CONTENT_TYPE))
             return
         if not history.wait(READ_TIMEOUT):
             why = first_line(history.problem) or f"it takes longer than {READ_TIMEOUT:g} s"
             show(f"postroom: what the consumers have counted cannot be read: {why}", file=sys.stderr)
-        show(prometheus.read(broker, history, finder), end="")
+        show(prometheus_text(broker, history, finder), end="")
     finally:
         history.close()
 

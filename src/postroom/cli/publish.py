@@ -13,7 +13,7 @@ from postroom.core.publish.publish import message_of, queue_json_publish, queue_
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.errors import PostroomError, PublishError, WrongPayload
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
 
 from .app_and_broker import broker_for
 from .errors import UsageError
@@ -47,7 +47,7 @@ def run(args: Any) -> None:
         declared = registry.queue(args.name)
     else:
         if broker.queues():
-            check(broker, args.name)
+            require_queue(broker, args.name)
         declared = Queue(args.name)  # it takes any JSON
     if args.json is not None:
         try:

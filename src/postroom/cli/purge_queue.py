@@ -7,7 +7,7 @@ from postroom.base.formatting import counted
 from postroom.base.text.printable import show
 from postroom.brokers.base import Broker, Figures, MissingQueue
 from postroom.core.queues import registry
-from postroom.operate.events.purge import purge, purge_dead
+from postroom.operate.events import purge_dead_letters, purge_queue
 
 from .app_and_broker import application_for, broker_for, broker_with_queue
 from .errors import UsageError
@@ -41,7 +41,7 @@ def run(args: Any) -> int:
         show("nothing was deleted", file=sys.stderr)
         return 1
     for name in queues:
-        gone = purge_dead(broker, name) if args.dead else purge(broker, name)
+        gone = purge_dead_letters(broker, name) if args.dead else purge_queue(broker, name)
         record(broker, args, "purge", name, f"deleted {counted(gone, noun)} of {name}")
         show(f"{counted(gone, noun)} of {name} deleted")
     if not args.dead and any(each.delayed is None for each in queues.values()) and broker.delayed():

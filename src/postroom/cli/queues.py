@@ -13,12 +13,9 @@ from postroom.brokers.base import Broker
 from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError
-from postroom.operate.events.flows import signalled_by
-from postroom.operate.events.outbox import look
-from postroom.operate.health.figures import of_listed
-from postroom.operate.health.listing import ListedQueue, Listing, listing
-from postroom.operate.health.run_checks import worker_status
-from postroom.operate.queue_names import overdue
+from postroom.operate import describe_overdue
+from postroom.operate.events import flow_queue_of_signals, read_outboxes
+from postroom.operate.health import ListedQueue, QueueListing, figures_of_listed_queue, list_queues, worker_status
 
 from .app_and_broker import broker_for
 from .output import table
@@ -54,8 +51,8 @@ def run(args: Any) -> int:
 
 
 def _show(broker: Broker, args: Any) -> int:
-    outboxes = look()
-    listed = listing(broker, args.names, outboxes, flows=True)
+    outboxes = read_outboxes()
+    listed = list_queues(broker, args.names, outboxes, flows=True)
     without_queue = {} if listed.delayed is None else broker.without_queue()
     if args.watch and sys.stdout.isatty():
         print(CLEAR, end="")
@@ -72,7 +69,7 @@ def _show(broker: Broker, args: Any) -> int:
 
 
 def _fields(state: ListedQueue) -> dict[str, Any]:
-    fields = structs.asdict(of_listed(state))
+    fields = structs.asdict(figures_of_listed_queue(state))
     if state.figures is not None:
         return fields
     return {
@@ -82,7 +79,7 @@ def _fields(state: ListedQueue) -> dict[str, Any]:
     }
 
 
-def _print(listed: Listing, without_queue: dict[str, int], with_outbox: bool) -> None:
+def _print(listed: QueueListing, without_queue: dict[str, int], with_outbox: bool) -> None:
     if not listed.queues:
         show("no queues: none is declared and the broker has none")
         return
@@ -96,7 +93,7 @@ def _print(listed: Listing, without_queue: dict[str, int], with_outbox: bool) ->
     if listed.delayed_together is not None:
         show(f"delayed events of all queues together: {count(listed.delayed)}")
     for queue, number in without_queue.items():
-        show(f"{safe(queue)}: {overdue(number)}")
+        show(f"{safe(queue)}: {describe_overdue(number)}")
 
 
 def _row(state: ListedQueue) -> list[str]:
@@ -127,7 +124,9 @@ def _remark(state: ListedQueue) -> str:
     if status.state is CheckState.LONG_RUNNING and state.running:
         remark = f"{safe(state.running.event)} RUNS TOO LONG"
     flows = counted(state.waiting_flows, "waiting flow").upper() if state.waiting_flows else ""
-    timers = "delayed: timers" if signalled_by(state.queue) and state.figures and state.figures.delayed else ""
+    timers = (
+        "delayed: timers" if flow_queue_of_signals(state.queue) and state.figures and state.figures.delayed else ""
+    )
     return ", ".join(filter(None, (remark, flows, timers)))
 
 

@@ -12,9 +12,9 @@ def add_reason(parser: Any) -> None:
 
 def record(broker: Broker, args: Any, action: str, queue: str, what: str) -> None:
     """Records a change with the command's user and ``--reason``. The other arguments are those of ``AuditEntry``."""
-    from postroom.operate.events import audit  # --help does without
+    from postroom.operate.events import Actor, record_change  # --help does without
 
-    audit.record(broker, audit.Actor(_user(), "command"), action, queue, what, args.reason)
+    record_change(broker, Actor(_user(), "command"), action, queue, what, args.reason)
 
 
 def _user() -> str:

@@ -26,13 +26,13 @@ def run(args: Any) -> None:
     app = application_for(args)
     from postroom.base.system.child_processes import hear_signals
     from postroom.core.relay.sources import sources
-    from postroom.operate.import_application import load
+    from postroom.operate import load_application
 
     from .log import log_to_stderr
 
     hear_signals()
     log_to_stderr(args.json)
-    load(app)
+    load_application(app)
     outboxes = sources()
     if not outboxes:
         raise SettingsError(

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from postroom.base.formatting import UNKNOWN, first_line, progress, span, with_name
 from postroom.base.text.printable import json_line, safe, safe_lines, show
-from postroom.operate.health.listing import REPORT_TIMEOUT, listing
+from postroom.operate.health import REPORT_TIMEOUT, list_queues
 
 from .app_and_broker import broker_for
 from .output import table
@@ -22,7 +22,7 @@ def add_arguments(parser: Any) -> None:
 def run(args: Any) -> None:
     """Prints the running events, longest first, then idle consumers, then the stacks of long-running workers. Names
     on stderr the queues for which some consumer did not answer."""
-    listed = listing(broker_for(args), args.names, [], everyone=True)
+    listed = list_queues(broker_for(args), args.names, [], everyone=True)
     reports = [report for state in listed.queues for report in state.reports]
     running = [(each, report) for report in reports for each in report.running]
     running.sort(key=lambda pair: -pair[0].seconds)

@@ -7,7 +7,7 @@ from typing import Any
 
 from postroom.base.formatting import first_line, moment
 from postroom.base.text.printable import json_line, safe, show
-from postroom.operate.health.schedule_list import planned, publish_now
+from postroom.operate.health import list_schedules, run_schedule_now
 
 from .app_and_broker import broker_for
 from .errors import UsageError
@@ -27,13 +27,13 @@ def run(args: Any) -> None:
     if args.action == "run":
         if args.name is None:
             raise UsageError("which schedule? postroom schedule run NAME")
-        event = publish_now(args.name)
+        event = run_schedule_now(args.name)
         record(broker, args, "run", "", f"run the schedule {args.name}, as {event}")
         show(event)
         return
     if args.name is not None:
         raise UsageError("schedule list takes no name")
-    schedules = planned(broker)
+    schedules = list_schedules(broker)
     if args.json:
         for each in schedules:
             show(json_line(each))

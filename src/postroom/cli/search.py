@@ -24,9 +24,18 @@ from postroom.base.text.printable import json_line, safe, show
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events import actions
-from postroom.operate.events.search import OUTCOMES, STATES, Hit, Query, Result, search
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import (
+    ATTEMPT_OUTCOMES,
+    SEARCH_ACTIONS,
+    SEARCH_STATES,
+    SearchHit,
+    SearchQuery,
+    SearchResult,
+    apply_action,
+    search_events,
+    select_events,
+)
 
 from .app_and_broker import broker_for
 from .errors import UsageError
@@ -41,17 +50,17 @@ MAX_ERROR_LENGTH = 60  # characters, to leave room for the payload; --json shows
 def add_arguments(parser: Any) -> None:
     parser.add_argument("text", metavar="TEXT", nargs="?", default="", help="what to find; without it, all events")
     parser.add_argument("--queue", metavar="Q", default="", help="only in this queue")
-    parser.add_argument("--state", choices=STATES, action="append", help="only in this state; can be repeated")
+    parser.add_argument("--state", choices=SEARCH_STATES, action="append", help="only in this state; can be repeated")
     parser.add_argument(
         "--name", metavar="NAME", default="", help="only events with this name; * stands for any text"
     )
-    parser.add_argument("--outcome", choices=OUTCOMES, help="only finished attempts with this outcome")
+    parser.add_argument("--outcome", choices=ATTEMPT_OUTCOMES, help="only finished attempts with this outcome")
     parser.add_argument("--release", metavar="NAME", default="", help="only finished attempts of this release")
     parser.add_argument("-n", metavar="N", type=positive, default=20, help="hits per state; %(default)s by default")
     add_seconds(parser, "--timeout", 10.0, "how long to read large queues")
     parser.add_argument("--json", action="store_true", help="print one JSON object per event")
     group = parser.add_mutually_exclusive_group()
-    for name, action in actions.ACTIONS.items():
+    for name, action in SEARCH_ACTIONS.items():
         group.add_argument(f"--{name}", dest="action", action="store_const", const=name, help=action.effect)
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     add_reason(parser)
@@ -63,36 +72,36 @@ def run(args: Any) -> int:
         raise UsageError(f"which events? --{args.action} needs a TEXT, --queue Q or --name NAME")
     broker = broker_for(args)
     if args.queue:
-        check(broker, args.queue)
-    states = ("finished",) if args.outcome or args.release else tuple(args.state or STATES)
-    query = Query(args.text.strip(), args.queue, states, args.name, args.outcome or "", release=args.release)
+        require_queue(broker, args.queue)
+    states = ("finished",) if args.outcome or args.release else tuple(args.state or SEARCH_STATES)
+    query = SearchQuery(args.text.strip(), args.queue, states, args.name, args.outcome or "", release=args.release)
     if args.action:
         return _act(broker, query, args)
-    result = search(broker, query, args.n, args.timeout)
+    result = search_events(broker, query, args.n, args.timeout)
     _show(result, args, "nothing was found in what could be searched" if result.gaps else "no event matches")
     return 0
 
 
-def hit_table(hits: list[Hit]) -> str:
+def hit_table(hits: list[SearchHit]) -> str:
     heads = ("STATE", "QUEUE", "ID", "TIME", "ERROR", "PAYLOAD")
     return table(heads, [_row(hit) for hit in hits], fit=True)
 
 
-def hit_fields(hit: Hit) -> dict[str, Any]:
+def hit_fields(hit: SearchHit) -> dict[str, Any]:
     """Returns a hit for JSON output."""
     names = "queue", "id", "name", "state", "detail", "at", "attempt", "error", "seconds", "host", "fields"
     body = {"payload": None} if hit.body is None else payload_fields(Message(hit.id, hit.body, {}, time.time()))
     return {name: getattr(hit, name) for name in names} | body
 
 
-def _row(hit: Hit) -> list[str]:
+def _row(hit: SearchHit) -> list[str]:
     error = clipped(first_line(raised(hit.error)), MAX_ERROR_LENGTH) or UNKNOWN
     fields = safe(" ".join(f"{path}={value}" for path, value in hit.fields.items()))
     content = fields or UNKNOWN if hit.body is None else clipped(payload(hit.body), 300)
     return [hit.label, safe(hit.queue), with_name(hit.id, hit.name), moment(hit.at), error, content]
 
 
-def _show(result: Result, args: Any, nothing: str) -> None:
+def _show(result: SearchResult, args: Any, nothing: str) -> None:
     """Prints the hits, and then what is missing. With ``--json``, that goes to stderr."""
     notes = [
         f"{state}: {args.n:,} of {'at least ' * (state in result.more)}{number:,} are shown; -n N shows more"
@@ -110,9 +119,9 @@ def _show(result: Result, args: Any, nothing: str) -> None:
         show(note, file=sys.stderr if args.json else sys.stdout)
 
 
-def _act(broker: Broker, query: Query, args: Any) -> int:
-    done, effect = actions.ACTIONS[args.action].done, actions.ACTIONS[args.action].effect
-    selection = actions.select(broker, args.action, query, args.n, args.timeout, MAX_SELECTED)
+def _act(broker: Broker, query: SearchQuery, args: Any) -> int:
+    done, effect = SEARCH_ACTIONS[args.action].done, SEARCH_ACTIONS[args.action].effect
+    selection = select_events(broker, args.action, query, args.n, args.timeout, MAX_SELECTED)
     _show(selection.result, args, f"no event was found that can be {done}")
     if not selection.total:
         return 0
@@ -124,7 +133,7 @@ def _act(broker: Broker, query: Query, args: Any) -> int:
         return 1
     for queue, marks in selection.marks.items():
         try:
-            number = actions.apply(broker, args.action, queue, marks)
+            number = apply_action(broker, args.action, queue, marks)
         except (PostroomError, KeyboardInterrupt):  # some events may have been changed
             record(broker, args, args.action, queue, f"{done} events of {queue}, but not all")
             raise

@@ -10,8 +10,8 @@ from postroom.base.settings import DJANGO
 from postroom.base.url import namespace_of
 from postroom.core.outbox.dialect import SQLALCHEMY_VENDORS
 from postroom.core.runtime.runtime import settings
+from postroom.operate import load_application
 from postroom.operate.deploy.sql import statements
-from postroom.operate.import_application import load
 
 from .app_and_broker import settings_for
 from .errors import UsageError
@@ -32,7 +32,7 @@ def run(args: Any) -> None:
     if app == DJANGO:
         raise UsageError("in Django, migrations create the tables: run manage.py migrate with a role that may")
     if app is not None:
-        load(app)
+        load_application(app)
     broker = settings().broker
     namespace = namespace_of(broker) if broker.startswith("postgres") else None
     if args.dialect is None and namespace is None:

@@ -7,7 +7,7 @@ from postroom.core.queues import discovery
 from postroom.errors import DeclarationError, PostroomError
 
 
-def load(app: str) -> ModuleType:
+def load_application(app: str) -> ModuleType:
     """Imports the application, and returns its module. Raises PostroomError; any other exception becomes a
     DeclarationError in one line."""
     try:
@@ -15,10 +15,10 @@ def load(app: str) -> ModuleType:
     except PostroomError:
         raise
     except Exception as error:
-        raise DeclarationError(f"{app} cannot be imported: {what_and_where(error)}") from error
+        raise DeclarationError(f"{app} cannot be imported: {describe_import_error(error)}") from error
 
 
-def what_and_where(error: Exception) -> str:
+def describe_import_error(error: Exception) -> str:
     """An error of an import and the application's line that raised it, in one line."""
     what = traceback.format_exception_only(error)[-1].strip()
     if isinstance(error, SyntaxError):
@@ -26,3 +26,8 @@ def what_and_where(error: Exception) -> str:
     # Skip the frames of the import system.
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "importlib" not in frame.filename]
     return f"{what} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else what
+
+
+# Former names, until their last users have changed.
+load = load_application
+what_and_where = describe_import_error

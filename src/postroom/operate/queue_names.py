@@ -9,12 +9,12 @@ from postroom.core.queues import registry
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 
 
-def known(broker: Broker) -> list[str]:
+def known_queues(broker: Broker) -> list[str]:
     """The names of the queues that the application declares or that exist in the broker."""
     return sorted({queue.name for queue in registry.queues()} | set(broker.queues()))
 
 
-def check(broker: Broker, queue: str) -> None:
+def require_queue(broker: Broker, queue: str) -> None:
     """Raises UnknownQueue, with the most similar name, if there is no such queue. Accepts every name that a queue can
     have if RabbitMQ cannot list its queues and no application is loaded."""
     if is_stream(queue):
@@ -22,7 +22,7 @@ def check(broker: Broker, queue: str) -> None:
     if queue.endswith(DEAD_SUFFIX):
         its = queue.removesuffix(DEAD_SUFFIX)
         raise UnknownQueue(f"{queue!r} has the dead letters of the queue {its!r}: postroom dead list {its}")
-    names = known(broker)
+    names = known_queues(broker)
     if queue in names or not (names or broker.sees_inside):
         return
     with suppress(BrokerError):
@@ -32,9 +32,13 @@ def check(broker: Broker, queue: str) -> None:
     raise UnknownQueue(f"there is no queue {queue!r}{job_is_on(queue, with_job) or did_you_mean(queue, names)}")
 
 
-OVERDUE_NEXT = "postroom process_queue runs them; postroom cancel deletes one"
+OVERDUE_REMEDY = "postroom process_queue runs them; postroom cancel deletes one"
 
 
-def overdue(count: int) -> str:
+def describe_overdue(count: int) -> str:
     """Returns a sentence about events that came due while their queue did not exist."""
     return f"{counted(count)} came due while it did not exist, and wait for it and its consumer"
+
+
+# Former names, until their last users have changed.
+known = known_queues

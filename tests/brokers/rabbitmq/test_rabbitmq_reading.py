@@ -17,7 +17,7 @@ from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.browse import IDLE_TIMEOUT, PAGE_SIZE, PREFETCH, Browser
 from postroom.errors import BrokerError, NotPublished
-from postroom.operate.health.listing import listing
+from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems.finder import ProblemFinder
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitNode
@@ -150,7 +150,7 @@ def test_a_check_reads_no_dead_letters_that_it_cannot_copy(host: Host) -> None:
     buried = host.bury()
     with closing(host.read_only()) as monitor:
         for _ in range(READS):
-            problems = ProblemFinder(monitor).of_queues(listing(monitor, ["mails"], []))
+            problems = ProblemFinder(monitor).of_queues(list_queues(monitor, ["mails"], []))
             assert any("may not write to the exchange" in problem.what for problem in problems)
     assert ids(letters(host.broker, "mails")) == buried
 

@@ -19,7 +19,7 @@ from postroom.core.queues.queue import Queue
 from postroom.core.runtime import runtime
 from postroom.errors import UnknownQueue
 from postroom.operate.health.run_checks import declared_bounds, of_queues, read
-from postroom.operate.queue_names import check
+from postroom.operate.queue_names import require_queue
 from testbed.rabbit import RabbitNode
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
@@ -109,9 +109,9 @@ class TestMissingQueues:
         ]
         assert status.what == "40 events came due while it did not exist, and wait for it and its consumer"
         Queue("good")
-        check(broker, "old")  # so that commands accept its name, although the application does not declare it
+        require_queue(broker, "old")  # so that commands accept its name, although the application does not declare it
         with pytest.raises(UnknownQueue):
-            check(broker, "new")
+            require_queue(broker, "new")
         assert broker.cancel("old", sent[0].id, False)
         consumer.subscribe("old", 100)
         came = consumer.next("old", MANY - 1)

@@ -8,7 +8,7 @@ import pytest
 from postroom.base.policy.checks import Bounds, CheckState
 from postroom.base.wire import headers as h
 from postroom.operate.health import run_checks
-from postroom.operate.health.listing import listing
+from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from testbed.waiting import PATIENCE
 from tests.core.consumer.simulated import SimulatedStage
@@ -34,7 +34,7 @@ def test_monitoring_knows_how_long_a_rate_needs(stage: Stage, queue: str, put_of
         return (figures.ready, figures.delayed) == (98 - put_off, put_off) and bool(stage.ns())
 
     stage.until(settled)
-    found = listing(stage.broker, [queue], [])
+    found = list_queues(stage.broker, [queue], [])
     (state,) = found.queues
     assert state.put_off == put_off
     assert state.clear == minutes * 60

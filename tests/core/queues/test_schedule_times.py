@@ -14,7 +14,7 @@ from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.queues.schedule_times import Schedule
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
-from postroom.operate.health.doctor import diagnose
+from postroom.operate.health.doctor import diagnose_application
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -209,5 +209,5 @@ def test_six_fields_that_are_clear(expression: str) -> None:
 def test_doctor_reports_a_doubt() -> None:
     declared("7d")
     runtime.override(app=None, broker="memory://")
-    (found,) = [each for each in diagnose() if each.about.startswith("schedule ")]
+    (found,) = [each for each in diagnose_application() if each.about.startswith("schedule ")]
     assert (found.level, "Thursdays" in found.what, "0 0 * * thu" in found.remedy) == ("warning", True, True)

@@ -32,7 +32,7 @@ from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results
 from postroom.extensions.results.states import FlowState
 from postroom.operate.events import dead
-from postroom.operate.events.purge import cancel, purge, purge_dead
+from postroom.operate.events.purge import cancel_waiting_event, purge_dead_letters, purge_queue
 from postroom.testing.room import Room
 
 done: list[str] = []
@@ -341,7 +341,7 @@ def test_a_new_flow_does_not_get_the_steps_of_a_deleted_one_with_its_id(postroom
 
     queue_json_publish("shop", "old", event_id="order-7")
     postroom.drain()
-    assert purge(broker(), "shop") == 1
+    assert purge_queue(broker(), "shop") == 1
     queue_json_publish("shop", "new", event_id="order-7")
     postroom.drain()
     assign_queue(mails)(note)
@@ -485,19 +485,19 @@ def test_what_is_cancelled_or_deleted_is_forgotten(postroom: Room) -> None:
 
     cancelled, purged = (queue_json_publish("shop", "wait") for _ in range(2))
     postroom.drain()
-    assert cancel(broker(), "shop", cancelled) is True
+    assert cancel_waiting_event(broker(), "shop", cancelled) is True
     assert cancel_event("shop", cancelled) is False
     notify_flow("shop", cancelled, "paid")
     postroom.drain()
     assert "end" not in done
     assert not forgotten(purged)
-    assert purge(broker(), "shop") == 1
+    assert purge_queue(broker(), "shop") == 1
     assert forgotten(purged)
     dropped, deleted = (queue_json_publish("shop", "fail") for _ in range(2))
     postroom.drain(raises=False)
     assert dead.move(broker(), ["shop"], lambda letter: letter.id == dropped, SweepAction.DROP, lambda _: None) == 1
     assert forgotten(dropped)
-    assert purge_dead(broker(), "shop") == 1
+    assert purge_dead_letters(broker(), "shop") == 1
     assert forgotten(deleted)
 
 

@@ -13,7 +13,7 @@ from postroom import cancel_event, event_status, list_flows, notify_flow, rewind
 from postroom.base.wire.message import Message
 from postroom.brokers.base import SweepAction
 from postroom.core.runtime.runtime import broker
-from postroom.operate.events.flow_details import look
+from postroom.operate.events.flow_details import inspect_flow
 from postroom.testing.room import Room
 
 RELEASED = json.loads((Path(__file__).parent / "released.json").read_text())
@@ -94,7 +94,7 @@ def test_a_flow_finishes(
     postroom: Room, effects: list[tuple[str, str]], order: str, act: Any, remaining: list[str], result: Any
 ) -> None:
     restore(order)
-    assert look(broker(), QUEUE, order) is not None
+    assert inspect_flow(broker(), QUEUE, order) is not None
     if act is not None:
         act(order)
     postroom.drain()

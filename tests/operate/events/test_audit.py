@@ -17,11 +17,11 @@ def test_changes_are_recorded_and_a_pause_is_known_until_its_end(project: Projec
     project.ok("pause", project.invites, "--reason", "the mail server is down")
     broker = connect(project.broker)
     try:
-        pause = audit.pauses(broker, [project.invites, "other"])[project.invites]
+        pause = audit.latest_pauses(broker, [project.invites, "other"])[project.invites]
         assert (pause.who, pause.via, pause.reason) == ("grace", "command", "the mail server is down")
         project.ok("resume", project.invites)
-        assert audit.pauses(broker, [project.invites]) == {}
-        assert audit.entries(broker, 9, "other") == []
+        assert audit.latest_pauses(broker, [project.invites]) == {}
+        assert audit.audit_entries(broker, 9, "other") == []
     finally:
         broker.close()
     lines = project.ok("audit", project.invites, "--json")
@@ -33,6 +33,6 @@ def test_a_change_that_cannot_be_recorded_is_logged(tmp_path: Path, caplog: pyte
     (tmp_path / "broken.db").write_text("This is no database. " * 100)
     broker = connect(f"sqlite:///{tmp_path}/broken.db")
     with caplog.at_level(logging.WARNING):
-        audit.record(broker, audit.Actor("grace", "command"), "pause", "mails", "paused mails")
+        audit.record_change(broker, audit.Actor("grace", "command"), "pause", "mails", "paused mails")
     broker.close()
     assert "grace has paused mails, but the audit log could not record it" in caplog.text

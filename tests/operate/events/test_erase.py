@@ -23,7 +23,7 @@ from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.contents import kept_rows
 from postroom.operate.events.erase import erase
-from postroom.operate.events.search import Query, search
+from postroom.operate.events.search import SearchQuery, search_events
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE, eventually
 from tests.project import PATIENT_FLUSH, Project
@@ -159,7 +159,7 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
         for dies in (0, 1):
             queue_json_publish("shop", [customer, dies], event_id=f"order-{customer}-{dies}")
     postroom.drain(raises=False)
-    hits = search(broker(), Query(PEOPLE[0]), 9, PATIENCE).hits
+    hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, PATIENCE).hits
     assert [(hit.id, hit.label) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "flow waiting")]
     report = erase(broker(), Value(PEOPLE[0]), delete=True)
     assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}

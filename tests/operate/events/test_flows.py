@@ -33,9 +33,9 @@ from postroom.extensions.flows.record import Suspension
 from postroom.extensions.flows.store import FlowStore
 from postroom.extensions.results.states import StepState
 from postroom.operate.events import flows
-from postroom.operate.events.flow_details import Step, look
+from postroom.operate.events.flow_details import FlowStep, inspect_flow
 from postroom.operate.events.flows import Flow
-from postroom.operate.health.listing import ListedQueue, Listing, with_flows
+from postroom.operate.health.listing import ListedQueue, QueueListing, with_flows
 from postroom.testing.room import Room
 from testbed.waiting import eventually
 
@@ -61,13 +61,13 @@ def pack(part: int) -> int:
 
 
 def found(event: str) -> Flow:
-    its = flows.find(broker(), "shop", event)
+    its = flows.find_flow(broker(), "shop", event)
     assert its is not None
     return its
 
 
-def steps(event: str) -> dict[str, Step]:
-    its = look(broker(), "shop", event)
+def steps(event: str) -> dict[str, FlowStep]:
+    its = inspect_flow(broker(), "shop", event)
     assert its is not None
     return {step.name: step for step in its.steps}
 
@@ -109,7 +109,7 @@ def test_what_a_flow_has_done_and_what_it_waits_for(postroom: Room) -> None:
     assert (parts.state, parts.done, parts.items, parts.error) == ("failed", 3, 3, "LookupError: no part 2")
     assert 'raise LookupError("no part 2")' in parts.traceback
     assert (found(event).state, found(event).notification) == ("waiting", "<b>")
-    assert flows.counts(broker(), ["shop", "other"]) == {"shop": {"waiting": 1}}
+    assert flows.count_flows(broker(), ["shop", "other"]) == {"shop": {"waiting": 1}}
 
     notify_flow("shop", event, "<b>")
     postroom.drain(raises=False)
@@ -133,13 +133,13 @@ def test_a_cancelled_flow_is_shown_until_it_has_compensated(postroom: Room) -> N
     postroom.drain(timeouts=False)
     assert found(event).notifications == ["paid", "declined"]
     assert found(event).until == pytest.approx(broker().clock() + 3600, abs=60)
-    assert flows.summary(found(event)).startswith("notification paid or declined, until 2")
+    assert flows.summarize_flow(found(event)).startswith("notification paid or declined, until 2")
 
     assert cancel_event("shop", event)
-    assert flows.summary(found(event)) == "cancelled, and has yet to compensate; about to continue"
+    assert flows.summarize_flow(found(event)) == "cancelled, and has yet to compensate; about to continue"
     assert (found(event).notifications, found(event).until) == ([], None)
     postroom.drain(timeouts=False)
-    assert flows.summary(found(event)) == "cancelled, and has yet to compensate; notification refunded"
+    assert flows.summarize_flow(found(event)) == "cancelled, and has yet to compensate; notification refunded"
     assert {name: (step.state, step.until) for name, step in steps(event).items()} == {
         "wait_for declined, paid": ("cancelled", None),
         "wait_for refunded": ("begun", None),
@@ -178,7 +178,7 @@ def test_a_leftover_timer_does_not_hide_the_dead_letter(postroom: Room) -> None:
     event = queue_json_publish("shop", "a")
     postroom.drain(raises=False)
     broker().publish("shop", [Message(event, b'"a"', {h.RUNNER: "earlier/timer"}, 1.0)], 3600, 30)
-    its = look(broker(), "shop", event)
+    its = inspect_flow(broker(), "shop", event)
     assert (its.flow.state, its.event.state, event_status("shop", event).state) == ("dead", "dead", "dead")
 
 
@@ -234,7 +234,7 @@ def test_a_flow_runs_again_from_a_step(postroom: Room, state: str) -> None:
     assert (flows.what(found(event)), set(steps(event))) == ("about to continue", {"wait_for address", first})
     assert broker().figures("shop").dead == 0
     with pytest.raises(PostroomError, match="gone on meanwhile"):
-        flows.rewind(broker(), "shop", event, first, before.since)
+        flows.rewind_to_step(broker(), "shop", event, first, before.since)
     postroom.drain()
     assert [number for number, _ in keys] == [1, 2, 3, 2, 3]
     assert len({key for _, key in keys}) == 5
@@ -288,10 +288,10 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Broker]:
 
 def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     write_flows(stored)
-    assert flows.counts(stored, ["shop", "other"]) == {"shop": {"dead": 1, "waiting": 3, "sleeping": 1}}
-    listing = with_flows(stored, Listing([ListedQueue("shop", None)], None))
+    assert flows.count_flows(stored, ["shop", "other"]) == {"shop": {"dead": 1, "waiting": 3, "sleeping": 1}}
+    listing = with_flows(stored, QueueListing([ListedQueue("shop", None)], None))
     assert [each.waiting_flows for each in listing.queues] == [3]
-    listed = flows.latest(stored, "shop", 2)
+    listed = flows.flows_by_state(stored, "shop", 2)
     assert [(each.id, each.state) for each in listed] == [
         ("order-d", "dead"),
         ("order-1", "waiting"),
@@ -300,12 +300,12 @@ def test_flows_are_listed_counted_and_found(stored: Broker) -> None:
     ]
     assert listed[0].error == "no \x1b money"
     assert listed[3].until == 5e9
-    assert flows.find(stored, "shop", "order-d") == flows.find(stored, "shop", "order-d")
-    assert flows.find(stored, "other", "order-1") is None
-    assert flows.find(stored, "shop", "order-4") is None
+    assert flows.find_flow(stored, "shop", "order-d") == flows.find_flow(stored, "shop", "order-d")
+    assert flows.find_flow(stored, "other", "order-1") is None
+    assert flows.find_flow(stored, "shop", "order-4") is None
     with pytest.raises(PostroomError, match=r"order-\w and order-\w among them"):
-        flows.find(stored, "shop", "order-")
-    one = look(stored, "shop", "order-1")
+        flows.find_flow(stored, "shop", "order-")
+    one = inspect_flow(stored, "shop", "order-1")
     assert one is not None
     assert one.flow.step == "parse"
     (step,) = one.steps

@@ -15,7 +15,7 @@ from postroom.brokers.connect import connect
 from postroom.core.runtime import runtime
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import FlowState, StepState
-from postroom.operate.events.move import move
+from postroom.operate.events.move import move_events
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import messages
@@ -72,7 +72,7 @@ def test_waiting_delayed_and_dead_events_are_moved_as_they_are(brokers: tuple[Br
     old.publish("other", [event(9001)], 600, PATIENCE)
     old.add_dead("plain", dead)
 
-    moved = list(move(old, new, ["plain", "orders"], PATIENCE, lambda _: None))
+    moved = list(move_events(old, new, ["plain", "orders"], PATIENCE, lambda _: None))
     assert [(each.queue, each.events, each.letters) for each in moved] == [("plain", 1201, 700), ("orders", 60, 0)]
     assert (old.figures("plain").ready, old.figures("plain").dead, old.delayed()) == (0, 0, 1)
     assert (new.figures("plain").ready, new.figures("plain").dead, new.delayed()) == (1200, 700, 1)
@@ -102,8 +102,8 @@ def test_interrupted_it_loses_nothing_and_goes_on(brokers: tuple[Broker, Broker]
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        list(move(old, new, ["plain"], PATIENCE, interrupt))
-    list(move(old, new, ["plain"], PATIENCE, lambda _: None))
+        list(move_events(old, new, ["plain"], PATIENCE, interrupt))
+    list(move_events(old, new, ["plain"], PATIENCE, lambda _: None))
     ids = [each.id for each in new.peek("plain", 3000)]
     assert {int(each[1:]) for each in ids} == set(range(1500))
     assert len(ids) <= 2000
@@ -121,7 +121,7 @@ def test_flows_go_on_after_their_finished_steps(brokers: tuple[Broker, Broker]) 
     results_of(brokers[0], "empty").set_own("other", FlowState.DONE, "", b"1")
     brokers[0].declare("orders", False)
 
-    (moved,) = move(*brokers, ["orders"], PATIENCE, lambda _: None)
+    (moved,) = move_events(*brokers, ["orders"], PATIENCE, lambda _: None)
 
     assert (moved.events, moved.results) == (0, 3)
     assert not old.has_any()
@@ -147,7 +147,7 @@ def test_what_the_applications_database_remembers_stays(
         patched.setattr("postroom.operate.events.move.kept_for", lambda queue: True)
         for broker in brokers:
             patched.setattr(broker, "results", None)
-        assert [each.results for each in move(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]
+        assert [each.results for each in move_events(*brokers, ["orders"], PATIENCE, lambda _: None)] == [0]
 
 
 def test_the_doctor_finds_what_was_left_and_the_command_moves_it(local: Project) -> None:

@@ -17,8 +17,8 @@ from postroom.core.history.store import store_of
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import ResultState
 from postroom.operate.events import actions
-from postroom.operate.events.search import Query, search
-from postroom.operate.events.story import story
+from postroom.operate.events.search import SearchQuery, search_events
+from postroom.operate.events.story import event_story
 from testbed.waiting import PATIENCE
 from tests.project import Project, eventually
 
@@ -102,7 +102,7 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
     assert "4711" not in log
 
 
-@pytest.mark.parametrize("action", actions.ACTIONS)
+@pytest.mark.parametrize("action", actions.SEARCH_ACTIONS)
 def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broker, action: str) -> None:
     def arrive() -> list[Message]:
         events = [event({"order": 7}, headers) for headers in ({h.DIED: time.time()}, {h.ATTEMPTS: 1}, {}, {})]
@@ -112,12 +112,12 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
         return events
 
     def states() -> dict[str, str]:
-        return {hit.id: hit.state for hit in search(broker, Query("7"), 99, PATIENCE).hits}
+        return {hit.id: hit.state for hit in search_events(broker, SearchQuery("7"), 99, PATIENCE).hits}
 
     before = arrive()
-    selection = actions.select(broker, action, Query("7"), 9, PATIENCE, 99)
+    selection = actions.select_events(broker, action, SearchQuery("7"), 9, PATIENCE, 99)
     later = arrive()
-    assert actions.apply(broker, action, "orders", selection.marks["orders"]) == selection.total
+    assert actions.apply_action(broker, action, "orders", selection.marks["orders"]) == selection.total
     expected = {
         "retry": ["ready", "ready", "delayed", "ready"],  # not the one that was published with a delay
         "cancel": ["dead", None, None, None],
@@ -130,10 +130,10 @@ def test_an_action_leaves_alone_what_has_arrived_since_its_preview(broker: Broke
 
 def test_a_search_that_runs_out_of_time_says_so_and_an_id_is_still_found(broker: Broker) -> None:
     broker.publish("orders", [last := event({"order": 7})], 0, PATIENCE)
-    result = search(broker, Query("7", states=("ready",)), 9, 0)
+    result = search_events(broker, SearchQuery("7", states=("ready",)), 9, 0)
     assert (result.hits, result.timed_out) == ([], True)
     assert result.gaps == ["Only the first 0 of the 1 ready events of orders were searched."]
-    now = story(broker, "orders", last.id, 0).now
+    now = event_story(broker, "orders", last.id, 0).now
     assert now is not None
     assert now.state == "ready"
 
@@ -142,7 +142,7 @@ def test_a_hidden_payload_does_not_influence_the_result(broker: Broker) -> None:
     broker.add_dead("orders", [letter := event("secret", {h.REASON: "no secret", "mine": "secret"})])
 
     def result(text: str) -> object:
-        return search(broker, Query(text, states=("dead",), readable=lambda queue: False), 9, PATIENCE)
+        return search_events(broker, SearchQuery(text, states=("dead",), readable=lambda queue: False), 9, PATIENCE)
 
     assert result("secret") == result("other")
     assert result(letter.id) != result("other")
@@ -157,7 +157,7 @@ def record(broker: Broker, event_id: str, *outcomes: str, order: str = "") -> No
 
 
 def labels(broker: Broker, text: str) -> list[str]:
-    return [hit.label for hit in search(broker, Query(text), 9, PATIENCE).hits]
+    return [hit.label for hit in search_events(broker, SearchQuery(text), 9, PATIENCE).hits]
 
 
 @pytest.mark.parametrize("stored", ["4711", "#4711"])

@@ -227,8 +227,8 @@ def test_fifty_hosts_that_lose_the_broker(webhook: Webhook, monkeypatch: pytest.
     monkeypatch.setattr(alerts, "DRAW_AGAIN", 10_000)
 
     def wait_for_checks(number: int) -> None:
-        last = newest(alerts.STREAM).offset + number
-        eventually(lambda: newest(alerts.STREAM).offset > last, "further checks")
+        last = newest(alerts.ALERTS_STREAM).offset + number
+        eventually(lambda: newest(alerts.ALERTS_STREAM).offset > last, "further checks")
 
     with watching(broker, webhook) as start:
         watchers = [start() for _ in range(50)]

@@ -13,8 +13,8 @@ from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.operate.events.outbox import Outbox
-from postroom.operate.health.listing import listing
+from postroom.operate.events.outbox import OutboxState
+from postroom.operate.health.listing import list_queues
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.run_checks import ALL_CONSUMERS
 
@@ -31,7 +31,7 @@ class Patchy(MemoryBroker):
 
 
 def test_one_silent_queue_does_not_hide_the_others() -> None:
-    found = {state.queue: state for state in listing(Patchy("memory://patchy"), [], []).queues}
+    found = {state.queue: state for state in list_queues(Patchy("memory://patchy"), [], []).queues}
     missing, silent, there = found["missing"], found["silent"], found["there"]
     assert there.figures is not None
     assert _row(missing)[-1] == "not made yet"
@@ -41,7 +41,7 @@ def test_one_silent_queue_does_not_hide_the_others() -> None:
 
 def test_a_wrong_name_is_an_error() -> None:
     with pytest.raises(UnknownQueue, match="did you mean 'there'"):
-        listing(Patchy("memory://patchy"), ["their"], [])
+        list_queues(Patchy("memory://patchy"), ["their"], [])
 
 
 def test_events_for_a_stream_wait_in_the_outbox() -> None:
@@ -53,9 +53,9 @@ def test_events_for_a_stream_wait_in_the_outbox() -> None:
             return super().all_figures(queues, age)
 
     broker = Strict("memory://strict")
-    outbox = Outbox("default", {"live.stream": Waiting("live.stream", 2, time.time())})
+    outbox = OutboxState("default", {"live.stream": Waiting("live.stream", 2, time.time())})
     for names in ([], ["live.stream"]):
-        listed = listing(broker, names, [outbox])
+        listed = list_queues(broker, names, [outbox])
         (stream,) = [state for state in listed.queues if state.queue == "live.stream"]
         assert stream.outbox is not None
         assert stream.outbox.depth == 2
@@ -74,7 +74,7 @@ def test_what_is_no_queue_is_not_asked_for_as_one(name: str, said: str) -> None:
         sees_inside = False
 
     with pytest.raises(UnknownQueue, match=said):
-        listing(Unlisted("memory://unlisted"), [name], [])
+        list_queues(Unlisted("memory://unlisted"), [name], [])
 
 
 class Silenced(MemoryBroker):
@@ -91,7 +91,7 @@ class Silenced(MemoryBroker):
 def test_consumers_that_cannot_be_asked_are_one_problem_with_its_reason() -> None:
     broker = Silenced("memory://silenced")
     broker.declare("jobs")
-    (problem,) = ProblemFinder(broker).of_queues(listing(broker, ["jobs"], []))
+    (problem,) = ProblemFinder(broker).of_queues(list_queues(broker, ["jobs"], []))
     assert (problem.subject, problem.what, problem.level) == (
         ALL_CONSUMERS,
         "RabbitMQ is low on memory",

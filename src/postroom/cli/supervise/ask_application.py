@@ -17,7 +17,7 @@ from postroom.core.queues.project import is_own
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
 from postroom.errors import DeclarationError, PostroomError
-from postroom.operate.import_application import load
+from postroom.operate import load_application
 
 TIMEOUT = 60.0
 
@@ -57,7 +57,7 @@ async def ask(app: str) -> Application:
 def _answer(fd: int, app: str) -> None:
     """Imports the application and writes its description into the pipe ``fd``. Runs in the child process."""
     try:
-        load(app)
+        load_application(app)
         current = settings()
         answer = Application(
             current.programs,

@@ -5,7 +5,7 @@ from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
-from postroom.operate.events import audit
+from postroom.operate.events import audit_entries, audit_retention
 
 from .page import answer, page
 from .watch import watch
@@ -21,10 +21,10 @@ def changes(request: HttpRequest) -> HttpResponse:
         before = float(request.GET.get("before", "inf"))
     except ValueError:
         before = math.inf
-    entries = audit.entries(broker, PAGE_SIZE + 1, queue, before if math.isfinite(before) else 1e18)
+    entries = audit_entries(broker, PAGE_SIZE + 1, queue, before if math.isfinite(before) else 1e18)
     context = {
         "entries": entries[:PAGE_SIZE],
         "older": repr(entries[PAGE_SIZE - 1].at) if len(entries) > PAGE_SIZE else "",
-        "kept": audit.retention(broker),
+        "kept": audit_retention(broker),
     }
     return answer(request, "audit", "Audit log", context, queue)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.formatting import count, span
-from postroom.operate.health.metrics import AttemptCounts, MetricsReader
+from postroom.operate.health import AttemptCounts, MetricsReader
 
 HEIGHT: Final = 100
 """The height of a chart's coordinate system, in which each interval is 1 wide."""
@@ -31,7 +31,7 @@ PERIODS: Final = {"hour": Period("hour", 60, 900), "day": Period("day", 900, 6 *
 
 def charts(history: MetricsReader, queue: str, period: Period) -> dict[str, Any]:
     """Returns the charts of throughput, failures, duration and waiting time, with their common time axis, the marks
-    of the releases, and their values as the rows of a table. ``queue`` may be ``ALL``."""
+    of the releases, and their values as the rows of a table. ``queue`` may be ``ALL_QUEUES``."""
     steps = history.last_hour(queue) if period.name == "hour" else history.last_day(queue)
     start = (time.time() // period.interval - len(steps) + 1) * period.interval
     starts = [start + place * period.interval for place in range(len(steps))]

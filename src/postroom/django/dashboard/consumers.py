@@ -13,7 +13,7 @@ from postroom.base.policy.checks import long_after
 from postroom.base.policy.report import Running, WorkerReport
 from postroom.base.text.printable import safe_lines
 from postroom.errors import PostroomError
-from postroom.operate.health.listing import ListedQueue
+from postroom.operate.health import ListedQueue
 
 from .events import preview
 from .page import answer, may_change, may_see_payloads, page

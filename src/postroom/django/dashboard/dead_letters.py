@@ -13,7 +13,7 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events import dead
+from postroom.operate.events import LetterGroup, choose_dead_letters, group_dead_letters
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""
@@ -60,7 +60,7 @@ class _Cached(Struct, frozen=True):
     """The cached dead letters of a queue. ``number``: how many. ``until``: when they may be read again."""
 
     number: int = 0
-    groups: list[dead.Group] = []
+    groups: list[LetterGroup] = []
     until: float = 0.0
 
 
@@ -73,7 +73,7 @@ class DeadLetters:
         self._lock = threading.Lock()
         self._known: defaultdict[str, _Cached] = defaultdict(_Cached)
 
-    def groups(self, numbers: Mapping[str, int]) -> list[dead.Group]:
+    def groups(self, numbers: Mapping[str, int]) -> list[LetterGroup]:
         """Returns the cached groups of these queues, the latest first. Reads the letters of a queue only if their
         number has changed. ``numbers``: how many each has."""
         with self._lock:
@@ -103,7 +103,7 @@ class DeadLetters:
             def note(number: int, before: int = before) -> None:
                 progress(before + number)
 
-            groups = dead.groups(self._broker, [queue], dead.choose_dead_letters(), note)
+            groups = group_dead_letters(self._broker, [queue], choose_dead_letters(), note)
             ended = time.monotonic()
             with self._lock:
                 if self._known[queue] is known:  # otherwise somebody has changed them meanwhile

@@ -12,7 +12,13 @@ from postroom.base.formatting import counted, named
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
 from postroom.errors import PostroomError
-from postroom.operate.events import dead
+from postroom.operate.events import (
+    LetterGroup,
+    choose_dead_letters,
+    drop_dead_letters,
+    replace_dead_letter,
+    requeue_dead_letters,
+)
 
 from .events import preview, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
@@ -47,11 +53,11 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
     return answer(request, "dead", "Dead letters", context)
 
 
-def _group_row(group: dead.Group, payloads: bool) -> tuple[dead.Group, str, str]:
+def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, str]:
     return group, _reason(group, payloads), preview(group.died[-1][2]) if payloads else ""
 
 
-def _reason(group: dead.Group, payloads: bool) -> str:
+def _reason(group: LetterGroup, payloads: bool) -> str:
     return named(group.latest.name, shown(group.latest.reason, payloads))
 
 
@@ -106,7 +112,7 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
     letter = broker.dead_letter(queue, event)
     if letter is None:
         raise PostroomError(GONE)
-    new = dead.replace(broker, queue, letter, payload)
+    new = replace_dead_letter(broker, queue, letter, payload)
     watch().forget(queue)
     record(request, "requeue", queue, f"requeued dead letter {safe(event)} of {queue} with another payload, as {new}")
 
@@ -114,17 +120,17 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
     """Requeues or drops the selected letters, or all with this error that the page has counted."""
     if "drop" in request.POST:
-        action, done, move = "drop", "dropped", dead.drop_dead_letters
+        action, done, move = "drop", "dropped", drop_dead_letters
     else:
-        action, done, move = "requeue", "requeued", dead.requeue_dead_letters
+        action, done, move = "requeue", "requeued", requeue_dead_letters
     try:
         until = float(request.POST.get("until", "inf"))
     except ValueError:
         raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
     if request.POST.get(action) == "all":
-        chooser = dead.choose_dead_letters(group=error, until=until)
+        chooser = choose_dead_letters(group=error, until=until)
     else:
-        chooser = dead.choose_dead_letters(group=error, ids=request.POST.getlist("id"))
+        chooser = choose_dead_letters(group=error, ids=request.POST.getlist("id"))
     watched = watch()
 
     def sweep() -> int:

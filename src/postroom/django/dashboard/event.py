@@ -10,9 +10,14 @@ from django.urls import reverse
 from postroom.base.formatting import moment
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.operate.events import actions, dead
-from postroom.operate.events.search import Query
-from postroom.operate.events.story import Story, story
+from postroom.operate.events import (
+    SEARCH_ACTIONS,
+    EventStory,
+    SearchQuery,
+    action_applies,
+    error_group_id,
+    event_story,
+)
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
@@ -24,7 +29,7 @@ TIMEOUT: Final = 0.35
 
 @page()
 def event(request: HttpRequest, queue: str) -> HttpResponse:
-    its = story(watch().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
+    its = event_story(watch().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
     readable = cache(partial(may_see_payloads, request.user))
     now, payloads = its.now, readable(queue)
     context: dict[str, Any] = {
@@ -37,11 +42,11 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
         context["error"] = error_text(now.error, payloads)
-        context["group"] = now.state == "dead" and dead.error_of(now.error, now.name)
+        context["group"] = now.state == "dead" and error_group_id(now.error, now.name)
         context["actions"] = [
             (name, f"{reverse('postroom:action', args=[name])}?{which}")
-            for name in actions.ACTIONS
-            if actions.applies(name, now, Query(event=its.id))
+            for name in SEARCH_ACTIONS
+            if action_applies(name, now, SearchQuery(event=its.id))
         ]
         if payloads:
             context["payload"] = its.body and whole_payload(its.body)
@@ -53,7 +58,7 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     return answer(request, "event", its.id or "Event", context, queue)
 
 
-def _attempt_rows(its: Story, payloads: bool) -> list[dict[str, Any]]:
+def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
     rows = []
     for each in its.attempts:
         row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}

@@ -11,8 +11,7 @@ from postroom.base.policy.error_groups import raised
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.operate.events.dead import dead_letter_details
-from postroom.operate.events.search import Hit
+from postroom.operate.events import SearchHit, dead_letter_details
 
 PREVIEW_LENGTH: Final = 300
 """Characters of a payload in a list."""
@@ -20,12 +19,12 @@ MAX_PAYLOAD_LENGTH: Final = 20_000
 """Characters of a payload."""
 
 
-def hit_rows(hits: Iterable[Hit], readable: Callable[[str], bool]) -> list[dict[str, Any]]:
+def hit_rows(hits: Iterable[SearchHit], readable: Callable[[str], bool]) -> list[dict[str, Any]]:
     """Describes hits for the template ``hits``. ``readable`` says whether the user may see a queue's payloads."""
     return [_row(hit, readable(hit.queue)) for hit in hits]
 
 
-def _row(hit: Hit, payloads: bool) -> dict[str, Any]:
+def _row(hit: SearchHit, payloads: bool) -> dict[str, Any]:
     names = "queue", "id", "state", "name", "at", "attempt", "seconds", "host", "label", "time_label", "timer_of"
     row = {name: getattr(hit, name) for name in names}
     row["level"] = hit.detail if hit.state in ("finished", "flow") else hit.state

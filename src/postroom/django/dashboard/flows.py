@@ -13,11 +13,26 @@ from postroom.base.wire.codec import BadBody, parse
 from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow, notify_flow
-from postroom.operate.events import dead, flow_details, flows
-from postroom.operate.events.flow_details import Details
-from postroom.operate.events.interventions import retry_delayed_event, stop_running_event
-from postroom.operate.events.purge import cancel
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import (
+    UNFINISHED_FLOW_STATES,
+    Flow,
+    FlowDetails,
+    cancel_waiting_event,
+    choose_dead_letters,
+    count_flows,
+    error_group_id,
+    find_flow,
+    flow_start_event,
+    flow_start_events,
+    flows_by_state,
+    inspect_flow,
+    requeue_dead_letters,
+    retry_delayed_event,
+    rewind_to_step,
+    stop_running_event,
+    summarize_flow,
+)
 
 from .chart import short_span
 from .events import preview, whole_payload
@@ -55,26 +70,28 @@ def of_all_queues(request: HttpRequest) -> HttpResponse:
 @page()
 def listed(request: HttpRequest, queue: str) -> HttpResponse:
     """Lists the unfinished flows of a queue."""
-    check(watch().broker, queue)
+    require_queue(watch().broker, queue)
     return answer(request, "flows", f"Flows of {queue}", _flows_of(request, [queue]), queue)
 
 
 def _flows_of(request: HttpRequest, queues: list[str]) -> dict[str, Any]:
     """Counts the flows of these queues, and lists those in the state ``?state``, or in any."""
     broker = watch().broker
-    counts = flows.counts(broker, queues) if queues else {}
-    wanted = [state for state in flows.NOT_ENDED if state == request.GET.get("state")] or flows.NOT_ENDED
+    counts = count_flows(broker, queues) if queues else {}
+    wanted = [
+        state for state in UNFINISHED_FLOW_STATES if state == request.GET.get("state")
+    ] or UNFINISHED_FLOW_STATES
     having = {queue: states for queue, its in counts.items() if (states := [each for each in wanted if each in its])}
     most = max(MAX_FLOWS // max(len(having), 1), 5)
-    rows: list[tuple[flows.Flow, str, str]] = []
+    rows: list[tuple[Flow, str, str]] = []
     for queue in sorted(having, key=lambda queue: ("dead" not in having[queue], queue))[:MAX_QUEUES]:
         payloads = may_see_payloads(request.user, queue)
-        events = flow_details.starting_events(broker, queue, most, having[queue]) if payloads else {}
-        for each in flows.latest(broker, queue, most, having[queue]):
-            flow, event = _permitted(Details(each, [], None), payloads).flow, events.get(each.id)
-            rows.append((flow, flows.summary(flow), preview(event.body) if event else ""))
-    rows.sort(key=lambda row: (flows.NOT_ENDED.index(row[0].state), row[0].since or 0.0))
-    totals = {state: sum(its.get(state, 0) for its in counts.values()) for state in flows.NOT_ENDED}
+        events = flow_start_events(broker, queue, most, having[queue]) if payloads else {}
+        for each in flows_by_state(broker, queue, most, having[queue]):
+            flow, event = _permitted(FlowDetails(each, [], None), payloads).flow, events.get(each.id)
+            rows.append((flow, summarize_flow(flow), preview(event.body) if event else ""))
+    rows.sort(key=lambda row: (UNFINISHED_FLOW_STATES.index(row[0].state), row[0].since or 0.0))
+    totals = {state: sum(its.get(state, 0) for its in counts.values()) for state in UNFINISHED_FLOW_STATES}
     return {
         "live": True,
         "state": wanted[0] if len(wanted) == 1 else "",
@@ -92,7 +109,7 @@ def _flows_of(request: HttpRequest, queues: list[str]) -> dict[str, Any]:
 def one(request: HttpRequest, queue: str) -> HttpResponse:
     """Shows the flow whose id begins with ``?id``. A POST runs one of ``ACTIONS``."""
     broker = watch().broker
-    check(broker, queue)
+    require_queue(broker, queue)
     problem = ""
     if request.method == "POST":
         event, action = request.POST.get("flow", ""), request.POST.get("do", "")
@@ -114,7 +131,7 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
     }
     missing = "There is no flow whose id begins with this: it has ended long ago, was deleted, or has not begun."
     try:
-        its = flow_details.look(broker, queue, wanted)
+        its = inspect_flow(broker, queue, wanted)
     except BrokerError:
         raise
     except PostroomError as error:  # several begin like this
@@ -122,8 +139,8 @@ def one(request: HttpRequest, queue: str) -> HttpResponse:
     if its is None:
         return answer(request, "flow", wanted, {**context, "missing": missing}, queue)
     if its.event and its.event.state == "dead":
-        context["error"] = dead.error_of(its.event.error)
-    payloads, start = may_see_payloads(request.user, queue), flow_details.starting_event(broker, its.flow)
+        context["error"] = error_group_id(its.event.error)
+    payloads, start = may_see_payloads(request.user, queue), flow_start_event(broker, its.flow)
     context |= _in_words(_permitted(its, payloads), start.published if start else None)
     if start and payloads:
         context["payload"] = whole_payload(start.body)
@@ -135,7 +152,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
     done: object = True
     match action:
         case "requeue":
-            done = dead.requeue_dead_letters(broker, [queue], dead.choose_dead_letters(ids=[event]))
+            done = requeue_dead_letters(broker, [queue], choose_dead_letters(ids=[event]))
         case "retry":
             done = retry_delayed_event(broker, queue, event)
         case "notify":
@@ -145,11 +162,11 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
         case "stop":
             done = stop_running_event(broker, queue, event)
         case "cancel":
-            done = cancel(broker, queue, event) is not False
+            done = cancel_waiting_event(broker, queue, event) is not False
         case "rewind":
-            flow = flows.find(broker, queue, event)
+            flow = find_flow(broker, queue, event)
             if flow is not None and repr(flow.since) == given.get("version"):
-                flows.rewind(broker, queue, event, given.get("step", ""), flow.since)
+                rewind_to_step(broker, queue, event, given.get("step", ""), flow.since)
             else:
                 done = False
         case _:
@@ -158,7 +175,7 @@ def _act(broker: Broker, queue: str, event: str, action: str, given: Any) -> Non
         raise PostroomError(f"flow {event} has gone on meanwhile: look where it is now")
 
 
-def _permitted(its: Details, payloads: bool) -> Details:
+def _permitted(its: FlowDetails, payloads: bool) -> FlowDetails:
     """Without permission to see ``payloads``, removes errors, results and progress, which may quote them."""
     if payloads:
         return its
@@ -166,10 +183,10 @@ def _permitted(its: Details, payloads: bool) -> Details:
     event = its.event
     if event is not None:
         event = structs.replace(event, error=shown(event.error, False), traceback="", progress=None)
-    return Details(structs.replace(its.flow, error=shown(its.flow.error, False)), steps, event)
+    return FlowDetails(structs.replace(its.flow, error=shown(its.flow.error, False)), steps, event)
 
 
-def _in_words(its: Details, published: float | None) -> dict[str, Any]:
+def _in_words(its: FlowDetails, published: float | None) -> dict[str, Any]:
     flow, event = its.flow, its.event
     return {
         "live": True,
@@ -190,7 +207,7 @@ def _in_words(its: Details, published: float | None) -> dict[str, Any]:
     }
 
 
-def _timeline(its: Details, published: float | None) -> list[dict[str, Any]]:
+def _timeline(its: FlowDetails, published: float | None) -> list[dict[str, Any]]:
     """Places each step on the time since the flow began, in percent. A checkpoint has only the time at which its
     step ended, so a finished step's bar begins where the one before ends, and includes the wait for a worker."""
     if not its.steps:

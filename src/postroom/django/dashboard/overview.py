@@ -7,8 +7,7 @@ from msgspec import structs
 
 from postroom.base.formatting import count
 from postroom.base.policy.checks import SEVERITY
-from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.metrics import ALL, AttemptCounts
+from postroom.operate.health import ALL_QUEUES, AttemptCounts, ListedQueue
 
 from .chart import PERIODS, charts
 from .consumers import running_events
@@ -43,9 +42,11 @@ def overview(request: HttpRequest) -> HttpResponse:
         "find": wanted,
         "found": len(matching),
         "now": [*totals, Number("Consumers", count(known), links.to("consumers"))],
-        "hour": hour_numbers(AttemptCounts.total(history.last_hour(ALL)) if history.wait(0) else None, "", links),
+        "hour": hour_numbers(
+            AttemptCounts.total(history.last_hour(ALL_QUEUES)) if history.wait(0) else None, "", links
+        ),
         "queues": [queue_row(each, worst.get(each.queue), history, links) for each in matching[:MAX_QUEUES]],
-        "charts": charts(history, ALL, PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])),
+        "charts": charts(history, ALL_QUEUES, PERIODS.get(request.GET.get("period", ""), PERIODS["hour"])),
         **running_events(states, request.user, MAX_RUNNING),
         "at": snapshot.at,
     }

@@ -17,7 +17,7 @@ from postroom.base.text.printable import safe
 from postroom.core.runtime.runtime import broker
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
-from postroom.operate.events import audit
+from postroom.operate.events import Actor, record_change
 
 from .without_project import Visitor, render
 
@@ -117,4 +117,4 @@ def record(request: HttpRequest, action: str, queue: str, what: str) -> None:
     name = str(request.user.get_username())
     # A warning, because Django logs nothing less by default.
     log.warning("dashboard: %s has %s", safe(name), what)
-    audit.record(broker(), audit.Actor(name, "dashboard"), action, queue, what, request.POST.get("reason", ""))
+    record_change(broker(), Actor(name, "dashboard"), action, queue, what, request.POST.get("reason", ""))

@@ -11,10 +11,8 @@ from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events.flows import signalled_by, steps_queue_of_flow
-from postroom.operate.events.interventions import stop_running_event
-from postroom.operate.events.purge import purge
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import flow_queue_of_signals, purge_queue, steps_queue_of_flow, stop_running_event
 
 from .chart import PERIODS, charts
 from .consumers import consumer_rows, running_events
@@ -56,7 +54,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         **consumer_rows([state]),
         **running_events([state], request.user, MAX_RUNNING),
         "has_flow": steps_queue_of_flow(queue) in states,
-        "flow_queue": signalled_by(queue) if signalled_by(queue) in states else "",
+        "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
         "at": snapshot.at,
     }
     return answer(request, "queue", queue, context, queue)
@@ -64,7 +62,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
 
 def _change(request: HttpRequest, queue: str) -> HttpResponse:
     broker = watch().broker
-    check(broker, queue)
+    require_queue(broker, queue)
     try:
         if "pause" in request.POST:
             broker.pause(queue)
@@ -78,7 +76,7 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
                 raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
             record(request, "stop", queue, f"stopped {safe(event)} of {queue}")
         elif "purge" in request.POST:
-            record(request, "purge", queue, f"deleted {counted(purge(broker, queue))} of {queue}")
+            record(request, "purge", queue, f"deleted {counted(purge_queue(broker, queue))} of {queue}")
     finally:
         watch().forget(queue)
     return redirect("postroom:queue", queue)

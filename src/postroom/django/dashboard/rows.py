@@ -16,8 +16,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
 from postroom.core.runtime.runtime import settings as current_settings
-from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.metrics import AttemptCounts, MetricsReader
+from postroom.operate.health import AttemptCounts, ListedQueue, MetricsReader
 
 from .chart import short_span, sparkline
 from .page import may_see_payloads, shown

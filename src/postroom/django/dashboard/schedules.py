@@ -11,8 +11,7 @@ from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
 from postroom.core.runtime.extension import PlannedSchedule
-from postroom.operate.health.schedule_attempts import latest_attempt_of_schedule
-from postroom.operate.health.schedule_list import planned, publish_now
+from postroom.operate.health import latest_attempt_of_schedule, list_schedules, run_schedule_now
 
 from .page import answer, may_change, may_see_payloads, page, record, shown
 from .rows import problem_list
@@ -37,9 +36,9 @@ def run_now(request: HttpRequest, queue: str) -> HttpResponse:
         return _list(request)
     name = request.POST.get("name") or None
     # The permission was checked for this queue, so the schedule must be one of its own.
-    if not any((each.queue, each.name) == (queue, name) for each in planned(watch().broker)):
+    if not any((each.queue, each.name) == (queue, name) for each in list_schedules(watch().broker)):
         raise Http404(f"queue {queue!r} has no such schedule")
-    event = publish_now(name or queue, stored_only=name is not None)
+    event = run_schedule_now(name or queue, stored_only=name is not None)
     record(request, "run", queue, f"run the schedule {safe(name or queue)}, as {event}")
     return redirect(reverse("postroom:schedules", query={"ran": event, "queue": queue}))
 
@@ -48,7 +47,7 @@ def _list(request: HttpRequest) -> HttpResponse:
     """Lists the schedules whose name contains ``?find``: broken ones first, then by their next run."""
     broker, snapshot = watch().broker, watch().snapshot.get()
     wanted = request.GET.get("find", "").strip()
-    plans = [each for each in planned(broker) if wanted.casefold() in _name(each).casefold()]
+    plans = [each for each in list_schedules(broker) if wanted.casefold() in _name(each).casefold()]
     plans.sort(key=lambda each: (not each.problem, each.next.timestamp() if each.next else float("inf"), _name(each)))
     paused = {state.queue for state in snapshot.listing.queues if state.figures and state.figures.paused}
     states = (CheckState.SCHEDULE_LATE, CheckState.SCHEDULE_BROKEN)

@@ -16,10 +16,19 @@ from django.urls import reverse
 from postroom.base.formatting import counted
 from postroom.base.system.threads import in_background
 from postroom.errors import PostroomError
-from postroom.operate.events import actions
-from postroom.operate.events.contents import MARK_SIZE
-from postroom.operate.events.search import OUTCOMES, STATES, Query, Result, search
-from postroom.operate.queue_names import check, known
+from postroom.operate import known_queues, require_queue
+from postroom.operate.events import (
+    ATTEMPT_OUTCOMES,
+    FINGERPRINT_SIZE,
+    SEARCH_ACTIONS,
+    SEARCH_STATES,
+    SearchQuery,
+    SearchResult,
+    action_applies,
+    apply_action,
+    search_events,
+    select_events,
+)
 
 from .events import hit_rows
 from .page import answer, may_change, may_see_payloads, page, record
@@ -35,7 +44,7 @@ MAX_SELECTED: Final = 25_000
 """How many events an action takes. Their fingerprints must fit into a form."""
 MAX_TEXT_LENGTH: Final = 500
 PARAMETERS: Final = ("q", "queue", "state", "name", "outcome", "release", "id")
-TABS: Final = {"": "All", **{state: state.capitalize() for state in STATES}, "flow": "Flows"}
+TABS: Final = {"": "All", **{state: state.capitalize() for state in SEARCH_STATES}, "flow": "Flows"}
 
 
 @page()
@@ -64,13 +73,13 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
     broker, query = watch().broker, _query(request, given, by_prefix)
     state = query.states[0] if len(query.states) == 1 else ""
     longer = "longer" in request.GET
-    found = search(broker, query, MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT)
+    found = search_events(broker, query, MAX_HITS if state else MAX_HITS // 5, LONG_TIMEOUT if longer else TIMEOUT)
     changeable = cache(partial(may_change, request.user))
     offered = [
         name
-        for name in actions.ACTIONS
+        for name in SEARCH_ACTIONS
         if (query.text or query.queue or query.name or state)
-        and any(actions.applies(name, hit, query) and changeable(hit.queue) for hit in found.hits)
+        and any(action_applies(name, hit, query) and changeable(hit.queue) for hit in found.hits)
     ]
     tabs = [
         (
@@ -85,8 +94,8 @@ def _results(request: HttpRequest, given: dict[str, str], by_prefix: bool = Fals
     context = {
         "given": given,
         "state": state,
-        "queues": known(broker),
-        "outcomes": OUTCOMES,
+        "queues": known_queues(broker),
+        "outcomes": ATTEMPT_OUTCOMES,
         "tabs": tabs,
         "rows": hit_rows(found.hits, query.readable),
         "total": _number(found, ""),
@@ -107,12 +116,12 @@ def _parameters(request: HttpRequest) -> dict[str, str]:
     return {name: text for name, text in given.items() if text}
 
 
-def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = False) -> Query:
+def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = False) -> SearchQuery:
     state, before = given.get("state", ""), request.GET.get("before", "")
-    return Query(
+    return SearchQuery(
         given.get("q", ""),
         given.get("queue", ""),
-        (state,) if state in STATES else STATES,
+        (state,) if state in SEARCH_STATES else SEARCH_STATES,
         given.get("name", ""),
         given.get("outcome", ""),
         given.get("id", ""),
@@ -123,7 +132,7 @@ def _query(request: HttpRequest, given: Mapping[str, str], by_prefix: bool = Fal
     )
 
 
-def _number(found: Result, state: str) -> str:
+def _number(found: SearchResult, state: str) -> str:
     """Returns the number of hits in a state or in all, with a plus if there may be more."""
     number = found.counts[state] if state else found.counts.total()
     return f"{number:,}{'+' if (state in found.more if state else found.more) else ''}" if number else ""
@@ -132,20 +141,20 @@ def _number(found: Result, state: str) -> str:
 @page("POST")
 def action(request: HttpRequest, name: str) -> HttpResponse:
     """Shows what an action would change. Its form has the fingerprints of these events, and a POST changes them."""
-    if name not in actions.ACTIONS:
+    if name not in SEARCH_ACTIONS:
         raise Http404(f"there is no action {name!r}")
     given, broker = _parameters(request), watch().broker
     if request.method == "POST":
         return _apply(request, name, given)
     query = _query(request, given)
-    allowed = {queue for queue in known(broker) if may_change(request.user, queue)}
+    allowed = {queue for queue in known_queues(broker) if may_change(request.user, queue)}
     if not allowed:
         raise PermissionDenied
-    selection = actions.select(broker, name, query, MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, allowed)
+    selection = select_events(broker, name, query, MAX_HITS // 5, LONG_TIMEOUT, MAX_SELECTED, allowed)
     context = {
         "section": "search",
         "verb": name.capitalize(),
-        "action": actions.ACTIONS[name],
+        "action": SEARCH_ACTIONS[name],
         "total": selection.total,
         "queues": [(queue, len(marks)) for queue, marks in sorted(selection.marks.items())],
         "marks": " ".join(f"{queue}:{_packed(marks)}" for queue, marks in selection.marks.items()),
@@ -157,19 +166,19 @@ def action(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def _apply(request: HttpRequest, name: str, given: dict[str, str]) -> HttpResponse:
-    watched, done = watch(), actions.ACTIONS[name].done
+    watched, done = watch(), SEARCH_ACTIONS[name].done
     parts = (part.rpartition(":") for part in request.POST.get("marks", "").split())
     selected = {queue: _unpacked(packed) for queue, _, packed in parts}
     if not all(may_change(request.user, queue) for queue in selected):
         raise PermissionDenied
     for queue in selected:
-        check(watched.broker, queue)
+        require_queue(watched.broker, queue)
 
     def apply() -> int:
         total = 0
         for queue, marks in selected.items():
             try:
-                number = actions.apply(watched.broker, name, queue, marks)
+                number = apply_action(watched.broker, name, queue, marks)
             except PostroomError as error:  # perhaps nobody waits for the answer any more
                 record(request, name, queue, f"{done} events of {queue}, but not all: {error}")
                 raise
@@ -196,12 +205,12 @@ def _unpacked(text: str) -> set[bytes]:
         data = base64.urlsafe_b64decode(text)
     except (binascii.Error, ValueError) as error:
         raise PostroomError("the form is damaged, so nothing was changed: open the preview again") from error
-    return {data[start : start + MARK_SIZE] for start in range(0, len(data), MARK_SIZE)}
+    return {data[start : start + FINGERPRINT_SIZE] for start in range(0, len(data), FINGERPRINT_SIZE)}
 
 
 def _done(request: HttpRequest) -> str:
     """Returns the message about the action that has redirected here."""
-    its = actions.ACTIONS.get(request.GET.get("did", ""))
+    its = SEARCH_ACTIONS.get(request.GET.get("did", ""))
     changed, selected = request.GET.get("changed", "")[:9], request.GET.get("of", "")[:9]
     if its is None or not selected.isdecimal():
         return ""

@@ -7,11 +7,15 @@ from django.shortcuts import redirect
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import safe
-from postroom.operate.events.flows import signalled_by
-from postroom.operate.events.interventions import retry_delayed_event, retry_failed_events
-from postroom.operate.events.purge import cancel
-from postroom.operate.events.search import Query, search
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import (
+    SearchQuery,
+    cancel_waiting_event,
+    flow_queue_of_signals,
+    retry_delayed_event,
+    retry_failed_events,
+    search_events,
+)
 
 from .events import hit_rows
 from .page import answer, may_see_payloads, page, record
@@ -26,7 +30,7 @@ WAITING: Final = 50
 def waiting(request: HttpRequest, queue: str) -> HttpResponse:
     """Lists a queue's ready and delayed events. A POST cancels an event, or retries one or all failed events now."""
     broker = watch().broker
-    check(broker, queue)
+    require_queue(broker, queue)
     if request.method == "POST":
         event = request.POST.get("cancel", "")
         if "retry_all" in request.POST:
@@ -35,19 +39,19 @@ def waiting(request: HttpRequest, queue: str) -> HttpResponse:
         elif retried := request.POST.get("retry"):
             if retry_delayed_event(broker, queue, retried):
                 record(request, "retry", queue, f"made {safe(retried)} of {queue} due")
-        elif cancel(broker, queue, event):
+        elif cancel_waiting_event(broker, queue, event):
             record(request, "cancel", queue, f"cancelled {safe(event)} of {queue}")
         watch().forget(queue)
         return redirect("postroom:waiting", queue)
     payloads = may_see_payloads(request.user, queue)
-    query = Query(
+    query = SearchQuery(
         anywhere(request.GET.get("find", "").strip()), queue, ("ready", "delayed"), readable=lambda _: payloads
     )
-    found = search(broker, query, WAITING, TIMEOUT)
+    found = search_events(broker, query, WAITING, TIMEOUT)
     context = {
         "ready": hit_rows((hit for hit in found.hits if hit.state == "ready"), query.readable),
         "delayed": hit_rows((hit for hit in found.hits if hit.state == "delayed"), query.readable),
-        "flow_queue": signalled_by(queue),
+        "flow_queue": flow_queue_of_signals(queue),
         "may_retry": any(hit.failed for hit in found.hits if hit.state == "delayed"),
         "most": WAITING,
         "gaps": found.gaps,

@@ -13,10 +13,8 @@ from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.operate.health.listing import Listing, listing
-from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import ProblemFinder
-from postroom.operate.import_application import what_and_where
+from postroom.operate import describe_import_error
+from postroom.operate.health import MetricsReader, ProblemFinder, QueueListing, list_queues
 
 from .background import Refreshed
 from .dead_letters import DeadLetters
@@ -37,7 +35,7 @@ class Snapshot(Struct, frozen=True):
     ``not_checked``: what the problems cannot cover."""
 
     away: str
-    listing: Listing
+    listing: QueueListing
     problems: list[Problem]
     attempts: dict[str, int]
     at: str
@@ -62,9 +60,9 @@ class Watch:
         self.dead.forget(queue)
 
     def _read(self) -> Snapshot:
-        away, listed = "", Listing([], None)
+        away, listed = "", QueueListing([], None)
         try:
-            listed = listing(self.broker, [], [], age=self._every, flows=True)
+            listed = list_queues(self.broker, [], [], age=self._every, flows=True)
         except PostroomError as error:
             away = str(error)
         try:
@@ -103,6 +101,6 @@ def _load_workers() -> Problem | None:
         runtime.current().registry.import_workers()
     except Exception as error:
         log.exception("the workers cannot be imported")
-        what = f"they cannot be imported, so no consumer can start: {what_and_where(error)}"
+        what = f"they cannot be imported, so no consumer can start: {describe_import_error(error)}"
         return Problem(Level.CRITICAL, CheckState.CANNOT_CHECK, "workers", what, "postroom doctor")
     return None

@@ -1,5 +1,14 @@
-"""``postroom deploy``: ``plan`` collects the facts, and each other module prints the files for one program."""
+"""Writes what a deployment needs. ``plan`` collects the facts, from which a module for each program makes its
+files."""
 
-from .plan import Programs
+from typing import TYPE_CHECKING
 
-__all__ = ["Programs"]
+from postroom.base.system.lazy import lazy_names
+
+__all__ = ["Programs", "deployment_files"]
+
+if TYPE_CHECKING:
+    from .files import deployment_files
+    from .plan import Programs
+else:
+    __getattr__ = lazy_names(__name__, {".files": ("deployment_files",), ".plan": ("Programs",)})

@@ -12,8 +12,7 @@ from postroom.core.queues import registry
 from postroom.core.queues.assign import DEFAULT_TIMEOUT
 from postroom.core.runtime.runtime import broker, settings
 from postroom.errors import SettingsError
-from postroom.operate.health import backlog
-from postroom.operate.health.backlog import label
+from postroom.operate.health import SHARED_CONSUMER, kubernetes_label, queues_by_consumer
 
 from . import keda
 from .manifest import Manifest, as_yaml, manifest
@@ -39,9 +38,9 @@ def text(plan: Plan, image: str | None, namespace: str | None) -> str:
         )
     if namespace is None and not keda.asks_database():
         namespace = "default"  # KEDA runs elsewhere, so the exporter's address must name it
-    pods = Pods(_in_image(plan), image or label(plan.name.removeprefix("postroom-")), namespace)
+    pods = Pods(_in_image(plan), image or kubernetes_label(plan.name.removeprefix("postroom-")), namespace)
     documents = [pods.head()]
-    for name, queues in backlog.consumers().items():
+    for name, queues in queues_by_consumer().items():
         documents += pods.consumer(name, queues)
     documents += pods.others()
     if keda.asks_database():
@@ -70,7 +69,7 @@ class Pods:
 
     def __init__(self, plan: Plan, image: str, namespace: str | None) -> None:
         self._namespace = namespace
-        self.name = label(plan.name)
+        self.name = kubernetes_label(plan.name)
         self._plan = plan
         self._image = image
         current = settings()
@@ -96,8 +95,8 @@ class Pods:
 {listed}"""
 
     def consumer(self, name: str, queues: list[str]) -> list[str]:
-        """Returns the Deployment and the scaler of one of ``backlog.consumers``."""
-        plan, shared = self._plan, name == backlog.SHARED
+        """Returns the Deployment and the scaler of one of ``queues_by_consumer``."""
+        plan, shared = self._plan, name == SHARED_CONSUMER
         command = plan.consumer("--shared" if shared else f"--queue={queues[0]}")
         # Without --grace, Celery's tasks would get any time, and Kubernetes would kill them instead.
         command = [word for word in command if not word.startswith("--grace=")]
@@ -137,7 +136,7 @@ class Pods:
         return comment
 
     def _named(self, program: str) -> str:
-        return label(f"{self.name}-{program}")
+        return kubernetes_label(f"{self.name}-{program}")
 
     def _labels(self, program: str) -> dict[str, str]:
         return {"app.kubernetes.io/name": self.name, "app.kubernetes.io/component": program}

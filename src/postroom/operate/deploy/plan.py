@@ -18,7 +18,7 @@ from postroom.core.queues.discovery import NAME_THE_FACTORY
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import DeclarationError, SettingsError
-from postroom.operate.import_application import load
+from postroom.operate.import_application import load_application
 
 STOP_MARGIN = 5
 """Seconds after the grace period until a process that does not stop is killed."""
@@ -130,7 +130,7 @@ def plan(
     refused, because the caller replaces them by references.
 
     Raises DeclarationError if no queue has a worker, and SettingsError if the settings do not fit into files."""
-    module = load(app)
+    module = load_application(app)
     current = settings()
     # The consumer of a flow's queue also serves its companions.
     companions = {name for assignment in registry.assignments().values() for name in assignment.companions}

@@ -1,7 +1,7 @@
 """The scrape job and the alerting rules of Prometheus, with the exporter's unit and a dashboard."""
 
 from postroom.base.policy.checks import CheckState
-from postroom.operate.health.run_checks import LATE
+from postroom.operate.health import OUTBOX_BOUNDS
 
 from . import grafana
 from .plan import Plan
@@ -65,7 +65,7 @@ def text(plan: Plan) -> str:
     what = "{{ $labels.queue }}: its executors crash again and again"
     alerts.append(_alert("Crashes", crashes, what, "not-consuming"))
     if plan.outbox:
-        late = f"postroom_outbox_oldest_age_seconds{job} > {LATE[1]:g}"
+        late = f"postroom_outbox_oldest_age_seconds{job} > {OUTBOX_BOUNDS[1]:g}"
         what = "events wait in the outbox of {{ $labels.database }}"
         alerts.append(_alert("OutboxLate", late, what, "outbox-late"))
         relays = f"postroom_relays{job} == 0"

@@ -1,7 +1,7 @@
 """Retries, cancels or drops exactly the events that a search has found.
 
-``select`` notes the fingerprint of each event, and ``apply`` changes only events that have one of them. So it leaves
-alone an event that has arrived since the preview, or that has had another attempt."""
+``select_events`` notes the fingerprint of each event, and ``apply_action`` changes only events that have one of them.
+So it leaves alone an event that has arrived since the preview, or that has had another attempt."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -15,11 +15,11 @@ from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState
 from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.results.results import results_beside
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 from . import dead, purge
 from .contents import kept_rows, mark
-from .search import Hit, Query, Result, flow_mark, search
+from .search import SearchHit, SearchQuery, SearchResult, flow_mark, search_events
 
 
 class Action(Struct, frozen=True):
@@ -30,7 +30,7 @@ class Action(Struct, frozen=True):
     effect: str
 
 
-ACTIONS: Final = {
+SEARCH_ACTIONS: Final = {
     "retry": Action(
         ("dead", "delayed"),
         "retried",
@@ -49,40 +49,41 @@ class Selection(Struct):
     """What an action would change. ``marks`` has the fingerprints by queue, and ``result`` the first hits."""
 
     marks: dict[str, set[bytes]]
-    result: Result
+    result: SearchResult
 
     @property
     def total(self) -> int:
         return sum(map(len, self.marks.values()))
 
 
-def applies(action: str, hit: Hit, query: Query) -> bool:
+def action_applies(action: str, hit: SearchHit, query: SearchQuery) -> bool:
     """Returns whether the action applies to a hit. An event that was published with a delay is only retried by its
     whole id, so that retrying a customer's events does not send next week's reminder today."""
     planned = action == "retry" and hit.state == "delayed" and not hit.failed
     return (
         bool(hit.mark)
-        and hit.state in ACTIONS[action].states
+        and hit.state in SEARCH_ACTIONS[action].states
         and (not planned or hit.id in (query.event, query.text))
     )
 
 
-def select(
+def select_events(
     broker: Broker,
     action: str,
-    query: Query,
+    query: SearchQuery,
     limit: int,
     seconds: float,
     most: int,
     allowed: Collection[str] | None = None,
 ) -> Selection:
-    """Searches as ``search`` does, and selects up to ``most`` events in the ``allowed`` queues, by default in all."""
+    """Searches as ``search_events`` does, and selects up to ``most`` events in the ``allowed`` queues, by default in
+    all."""
     marks: defaultdict[str, set[bytes]] = defaultdict(set)
     total, too_many = 0, False
 
-    def keep(hit: Hit) -> bool:
+    def keep(hit: SearchHit) -> bool:
         nonlocal total, too_many
-        if not applies(action, hit, query) or (allowed is not None and hit.queue not in allowed):
+        if not action_applies(action, hit, query) or (allowed is not None and hit.queue not in allowed):
             return False
         too_many = total >= most
         if not too_many:
@@ -91,14 +92,14 @@ def select(
         return not too_many
 
     # Flows stay in the query, because an event is also found by the checkpoints of its flow.
-    states = tuple(each for each in query.states if each == "flow" or each in ACTIONS[action].states)
-    result = search(broker, structs.replace(query, states=states), limit, seconds, keep)
+    states = tuple(each for each in query.states if each == "flow" or each in SEARCH_ACTIONS[action].states)
+    result = search_events(broker, structs.replace(query, states=states), limit, seconds, keep)
     if too_many:
         result.gaps.append(f"More events match. An action takes {most:,} at a time, so repeat it for the others.")
     return Selection(dict(marks), result)
 
 
-def apply(broker: Broker, action: str, queue: str, marks: Collection[bytes]) -> int:
+def apply_action(broker: Broker, action: str, queue: str, marks: Collection[bytes]) -> int:
     """Applies the action to the events of a queue that have these fingerprints, and returns how many it has changed.
     Raises BrokerError."""
     change = {"retry": _retry, "cancel": _cancel, "drop": _drop}[action]
@@ -113,11 +114,11 @@ def _retry(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
 
 def _cancel(broker: Broker, queue: str, marks: Collection[bytes]) -> int:
     """Cancels flows and their steps one by one, because they need more than the deletion of an event."""
-    has_flows, number = queue + SIGNALS_SUFFIX in known(broker), 0
+    has_flows, number = queue + SIGNALS_SUFFIX in known_queues(broker), 0
     if not has_flows:
         number = broker.cancel_many(queue, lambda each: h.STEP not in each.headers and _is_marked(queue, marks, each))
     rest = _waiting(broker, queue, marks, has_flows) if number < len(marks) else []
-    return number + sum(purge.cancel(broker, queue, event) is not False for event in rest)
+    return number + sum(purge.cancel_waiting_event(broker, queue, event) is not False for event in rest)
 
 
 def _drop(broker: Broker, queue: str, marks: Collection[bytes]) -> int:

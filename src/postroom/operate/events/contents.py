@@ -20,7 +20,7 @@ from postroom.extensions.results.states import NOT_ENDED
 CELERY_RESULTS: Final = "celery-results"
 """Stands in the column ``queue`` of the rows of Celery's result backend."""
 PAGE_SIZE: Final = 500
-MARK_SIZE: Final = 8
+FINGERPRINT_SIZE: Final = 8
 
 _NEXT: Final = f"""
 SELECT queue, event, step, item, state, source, body, at FROM results
@@ -86,7 +86,9 @@ def in_kept(value: Value, kept: Kept) -> bool:
 def mark(queue: str, message: Message) -> bytes:
     """Returns a fingerprint of an event. It differs after another attempt, and for a later event with the same id."""
     past = h.number(message.headers, h.GENERATION), h.moment(message.headers, h.DIED)
-    return blake2b(ascii((queue, message.id, message.published, past)).encode(), digest_size=MARK_SIZE).digest()
+    return blake2b(
+        ascii((queue, message.id, message.published, past)).encode(), digest_size=FINGERPRINT_SIZE
+    ).digest()
 
 
 def kept_rows(table: ResultsTable, queue: str = "") -> Iterator[Kept]:

@@ -22,11 +22,11 @@ from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues.dead_letter import Letter, letter
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 from .contents import mark
 
-Chooser = Callable[[Message], bool]
+LetterChooser = Callable[[Message], bool]
 Progress = Callable[[int], None]
 
 MAX_COPIES: Final = 5
@@ -45,12 +45,12 @@ def choose_dead_letters(
     whole: bool = False,
     group: str | None = None,
     until: float | None = None,
-) -> Chooser:
+) -> LetterChooser:
     """Returns a chooser of the letters that meet all given conditions, and of all letters if there is none.
 
     ``name`` may contain ``*``. ``error`` and ``payload`` are texts that they contain; with ``whole``, the latter must
     be a whole value. ``group`` is an ``error_group_id``, and ``until`` the latest time at which they have died."""
-    choosers: list[Chooser] = []
+    choosers: list[LetterChooser] = []
     if ids is not None:
         choosers.append(with_id(*ids))
     if until is not None:
@@ -66,12 +66,12 @@ def choose_dead_letters(
     return lambda message: all(choose(message) for choose in choosers)
 
 
-def with_id(*ids: str) -> Chooser:
+def with_id(*ids: str) -> LetterChooser:
     wanted = frozenset(ids)
     return lambda message: message.id in wanted
 
 
-def _with_error(text: str) -> Chooser:
+def _with_error(text: str) -> LetterChooser:
     """Chooses the letters whose reason or last error contains ``text``, in upper or lower case."""
     wanted = text.casefold()
 
@@ -82,12 +82,12 @@ def _with_error(text: str) -> Chooser:
     return choose
 
 
-def _in_group(error: str) -> Chooser:
+def _in_group(error: str) -> LetterChooser:
     """Chooses the letters of the groups with this ``error``."""
-    return lambda message: error_of(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
+    return lambda message: error_group_id(h.text(message.headers, h.REASON), h.name_of(message.headers)) == error
 
 
-def _with_payload(text: str, whole: bool) -> Chooser:
+def _with_payload(text: str, whole: bool) -> LetterChooser:
     """Chooses the letters whose payload, as JSON, contains ``text``, in upper or lower case. With ``whole``, and if
     it is an email address, it must be a whole value."""
     value = Value(text)
@@ -102,7 +102,9 @@ def dead_letter_details(message: Message) -> Letter:
     return letter(message, message.headers)
 
 
-def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progress) -> dict[str, list[Message]]:
+def find_dead_letters(
+    broker: Broker, queue: str, beginnings: Sequence[str], progress: Progress
+) -> dict[str, list[Message]]:
     """Returns the letters with these ids, by id: several if there are copies. The beginning of an id is enough if it
     is unique.
 
@@ -137,7 +139,9 @@ def find(broker: Broker, queue: str, beginnings: Sequence[str], progress: Progre
     return letters
 
 
-def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Progress) -> tuple[list[Letter], int]:
+def list_dead_letters(
+    broker: Broker, queue: str, choose: LetterChooser, limit: int, progress: Progress
+) -> tuple[list[Letter], int]:
     """Returns the latest ``limit`` of the chosen letters, oldest first, and the number of all chosen letters."""
     letters: deque[Letter] = deque(maxlen=limit)
     count = 0
@@ -152,7 +156,7 @@ def latest(broker: Broker, queue: str, choose: Chooser, limit: int, progress: Pr
     return list(letters), count
 
 
-class Group(Struct):
+class LetterGroup(Struct):
     """Letters of one queue with the same name and error. ``error``: its id. ``latest``: the letter that died last.
     ``died``: the latest 100, oldest first, each as its id, when it died, and the beginning of its payload."""
 
@@ -163,16 +167,18 @@ class Group(Struct):
     died: deque[tuple[str, float | None, bytes]]
 
 
-def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress) -> list[Group]:
+def group_dead_letters(
+    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
+) -> list[LetterGroup]:
     """Groups the chosen letters of these queues by name and error. Of each queue, the group with the latest letter
     is the last."""
-    found: dict[tuple[str, str], Group] = {}
+    found: dict[tuple[str, str], LetterGroup] = {}
 
     def look(queue: str, message: Message) -> None:
         if choose(message):
             latest = dead_letter_details(message)
-            key = queue, error_of(latest.reason, latest.name)
-            group = found.pop(key, None) or Group(*key, 0, latest, deque(maxlen=MAX_LISTED))
+            key = queue, error_group_id(latest.reason, latest.name)
+            group = found.pop(key, None) or LetterGroup(*key, 0, latest, deque(maxlen=MAX_LISTED))
             found[key] = group
             group.count += 1
             group.latest = latest
@@ -182,7 +188,9 @@ def groups(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
     return list(found.values())
 
 
-def pinned(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress) -> tuple[Chooser, int]:
+def pin_dead_letters(
+    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress
+) -> tuple[LetterChooser, int]:
     """Returns a chooser of exactly the letters that ``choose`` selects now, and their number. Raises BrokerError."""
     marks: Counter[bytes] = Counter()
 
@@ -194,9 +202,9 @@ def pinned(broker: Broker, queues: Iterable[str], choose: Chooser, progress: Pro
     return lambda message: mark("", message) in marks and choose(message), marks.total()
 
 
-def queues_with_letters(broker: Broker) -> list[str]:
+def queues_with_dead_letters(broker: Broker) -> list[str]:
     """Returns the queues that have dead letters. Raises PostroomError if no queue is known."""
-    names = known(broker)
+    names = known_queues(broker)
     if not names:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
     queues = []
@@ -209,12 +217,12 @@ def queues_with_letters(broker: Broker) -> list[str]:
     return queues
 
 
-def error_of(reason: str, name: str = "") -> str:
+def error_group_id(reason: str, name: str = "") -> str:
     """Returns the id by which errors are grouped. ``error_groups.signature`` says which are the same."""
     return sha256((name + signature(reason)).encode(errors="replace")).hexdigest()[:16]
 
 
-def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
+def replace_dead_letter(broker: Broker, queue: str, letter: Message, payload: str) -> str:
     """Publishes a dead letter's event with another payload, as JSON, and drops the letter when that is confirmed.
     Returns the id of the new event.
 
@@ -232,20 +240,22 @@ def replace(broker: Broker, queue: str, letter: Message, payload: str) -> str:
 
 
 def requeue_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress = lambda _: None
+    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Requeues the chosen letters of these queues, and returns how many. Raises BrokerError."""
     return move(broker, queues, choose, SweepAction.REQUEUE, progress)
 
 
 def drop_dead_letters(
-    broker: Broker, queues: Iterable[str], choose: Chooser, progress: Progress = lambda _: None
+    broker: Broker, queues: Iterable[str], choose: LetterChooser, progress: Progress = lambda _: None
 ) -> int:
     """Deletes the chosen letters of these queues, and returns how many. Raises BrokerError."""
     return move(broker, queues, choose, SweepAction.DROP, progress)
 
 
-def move(broker: Broker, queues: Iterable[str], choose: Chooser, action: SweepAction, progress: Progress) -> int:
+def move(
+    broker: Broker, queues: Iterable[str], choose: LetterChooser, action: SweepAction, progress: Progress
+) -> int:
     """Requeues or drops the chosen letters of these queues. Returns how many. Raises BrokerError."""
     return sweep(broker, queues, lambda _, message: action if choose(message) else None, progress)[action]
 
@@ -277,3 +287,7 @@ def sweep(
         if stored is not None:
             stored.forget_dead(dropped)
     return counts
+
+
+# Former names, until their last users have changed.
+pinned = pin_dead_letters

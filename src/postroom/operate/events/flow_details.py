@@ -20,7 +20,7 @@ from postroom.extensions.flows.record import NOTIFIED, Record, stored_in, taken_
 from postroom.extensions.results.results import Items, Results, Row, results_of
 from postroom.extensions.results.states import StepState
 
-from .flows import NOT_ENDED, REWINDABLE, STATES, Flow, StateName, find, what
+from .flows import REWINDABLE, STATES, UNFINISHED_FLOW_STATES, Flow, StateName, find_flow, what
 
 MAX_STEPS: Final = 500
 """Steps of a flow that are shown: those that came last."""
@@ -31,7 +31,7 @@ _UNNAMED: Final = re.compile(r"(partial|each)(#\d+)?(@\d+)?")
 """Matches the names that the steps of a ``partial`` get."""
 
 
-class Step(Struct, frozen=True):
+class FlowStep(Struct, frozen=True):
     """A step of a flow. ``at``: when it has ended, or begun. ``done``: how many of its ``items`` have ended, if they
     run in parallel, and ``failed``: how many of those have failed. ``until``: the end of a pause, or of a wait.
     ``result``: the beginning of what it returned, as JSON. ``error`` and ``traceback``: of the first item that has
@@ -101,11 +101,11 @@ class FlowEvent(Struct, frozen=True):
         return "a consumer has it"
 
 
-class Details(Struct, frozen=True):
+class FlowDetails(Struct, frozen=True):
     """A flow with its steps. ``event``: None if it is done, sleeps or waits, or if its event is not found."""
 
     flow: Flow
-    steps: list[Step]
+    steps: list[FlowStep]
     event: FlowEvent | None
 
     @property
@@ -114,7 +114,7 @@ class Details(Struct, frozen=True):
         return self.event.where if self.event else what(self.flow)
 
     @property
-    def checkpoints(self) -> list[Step]:
+    def checkpoints(self) -> list[FlowStep]:
         """The steps to which the flow can be rewound now."""
         return [step for step in self.steps if step.checkpoint and self.flow.state in REWINDABLE]
 
@@ -124,20 +124,20 @@ class Details(Struct, frozen=True):
         return not self.flow.turn and len(self.steps) < MAX_STEPS
 
 
-def look(broker: Broker, queue: str, beginning: str) -> Details | None:
-    """Returns the details of a flow, even of one that has done no step. ``beginning`` is as for ``find``. For a dead
-    or running flow on RabbitMQ, this scans all delayed events and dead letters."""
-    flow = find(broker, queue, beginning)
+def inspect_flow(broker: Broker, queue: str, beginning: str) -> FlowDetails | None:
+    """Returns the details of a flow, even of one that has done no step. ``beginning`` is as for ``find_flow``. For a
+    dead or running flow on RabbitMQ, this scans all delayed events and dead letters."""
+    flow = find_flow(broker, queue, beginning)
     if flow is not None and flow.state not in ("dead", "running"):
-        return Details(flow, _steps(broker, flow), None)
+        return FlowDetails(flow, _steps(broker, flow), None)
     event = _event(broker, queue, beginning if flow is None else flow.id, flow is not None and flow.state == "dead")
     if event is not None:  # it knows better: the flow may not have begun, or somebody has requeued it just now
         flow = flow or Flow(queue, beginning, "running", None)
         flow.state = "dead" if event.state == "dead" else "running"
-    return None if flow is None else Details(flow, _steps(broker, flow), event)
+    return None if flow is None else FlowDetails(flow, _steps(broker, flow), event)
 
 
-def _steps(broker: Broker, flow: Flow) -> list[Step]:
+def _steps(broker: Broker, flow: Flow) -> list[FlowStep]:
     """Returns the latest steps of an unfinished flow: finished ones in order of completion, then running ones."""
     stored = results_of(broker, flow.queue)
     own = stored.one(flow.id)
@@ -156,7 +156,7 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
             used.append((taken.name, taken.item))
             notification = stored.one(flow.id, NOTIFIED + taken.name, taken.item)
             ended = max(row.at, notification.at if notification else 0.0)
-            step = Step(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
+            step = FlowStep(row.step, "done", ended, result=_beginning(notification), notification=taken.name)
         elif row.source and (row.state in (StepState.RESERVED, StepState.STARTED) or row.step in items):
             step = _parallel(stored, flow, row, items.pop(row.step, []))
         else:
@@ -174,33 +174,35 @@ def _steps(broker: Broker, flow: Flow) -> list[Step]:
             if (number := number - (first - its[0].first)) > 0:
                 shown = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
                 value = _beginning(stored.one(flow.id, name, first))
-                found.append(Step(shown, "done", latest, result=value, checkpoint=False))
+                found.append(FlowStep(shown, "done", latest, result=value, checkpoint=False))
         elif record.is_current(name):  # an earlier version has deleted the checkpoint of a failed step
-            found.append(Step(name, "failed" if flow.state == "dead" else "begun", latest, number, checkpoint=False))
+            found.append(
+                FlowStep(name, "failed" if flow.state == "dead" else "begun", latest, number, checkpoint=False)
+            )
     return sorted(found, key=lambda step: (step.state == "begun", step.at))
 
 
-def _step(row: Row) -> Step:
+def _step(row: Row) -> FlowStep:
     if row.state == StepState.DONE:
-        return Step(row.step, "done", row.at, result=_beginning(row) if row.source else "")
+        return FlowStep(row.step, "done", row.at, result=_beginning(row) if row.source else "")
     if row.state == StepState.CANCELLED:
-        return Step(row.step, "cancelled", row.at)
+        return FlowStep(row.step, "cancelled", row.at)
     if row.state == StepState.FAILED and row.source:
-        return _failed(Step(row.step, "failed", row.at), row)
+        return _failed(FlowStep(row.step, "failed", row.at), row)
     until = msgspec.json.decode(row.body, type=float | None)
     if row.state == StepState.FAILED:
-        return Step(row.step, "failed", until or row.at, until=until, error="TimeoutError")
+        return FlowStep(row.step, "failed", until or row.at, until=until, error="TimeoutError")
     if until is None or until > current().clock() or row.step.startswith("wait_for "):
-        return Step(row.step, "begun", row.at, until=until)
-    return Step(row.step, "done", until)
+        return FlowStep(row.step, "begun", row.at, until=until)
+    return FlowStep(row.step, "done", until)
 
 
-def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> Step:
+def _parallel(stored: Results, flow: Flow, row: Row, items: list[Items]) -> FlowStep:
     body = msgspec.json.decode(row.body)
     count, done = body if isinstance(body, int) else None, sum(each.number for each in items)
     failed = next((each for each in items if each.state == StepState.FAILED), None)
     latest = max((each.latest for each in items), default=row.at)
-    step = Step(row.step, "begun", row.at, done, count, failed=0 if failed is None else failed.number)
+    step = FlowStep(row.step, "begun", row.at, done, count, failed=0 if failed is None else failed.number)
     if row.state == StepState.FAILED:  # it was given up
         return structs.replace(step, state="cancelled")
     if row.state == StepState.RESERVED and flow.state == "dead" and count is not None:
@@ -217,7 +219,7 @@ def _beginning(row: Row | None) -> str:
     return "" if row is None else clipped(row.body.decode(errors="replace"), PREVIEW_LENGTH)
 
 
-def _failed(step: Step, row: Row) -> Step:
+def _failed(step: FlowStep, row: Row) -> FlowStep:
     failure = msgspec.json.decode(row.body, type=Failure)
     return structs.replace(step, error=failure.summary, traceback=failure.traceback)
 
@@ -237,14 +239,16 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
     return FlowEvent(found.state.value, found.due, error, h.text(found.headers, h.TRACEBACK))
 
 
-def starting_event(broker: Broker, flow: Flow) -> Message | None:
+def flow_start_event(broker: Broker, flow: Flow) -> Message | None:
     """Returns the event that has started a flow. Returns None if the flow has ended, or has done no step."""
-    row = results_of(broker, flow.queue).one(flow.id) if flow.state in NOT_ENDED else None
+    row = results_of(broker, flow.queue).one(flow.id) if flow.state in UNFINISHED_FLOW_STATES else None
     return None if row is None else _event_in(row)
 
 
-def starting_events(broker: Broker, queue: str, most: int, states: Sequence[StateName]) -> dict[str, Message | None]:
-    """Returns the event that has started each of the flows that ``flows.latest`` returns, by the flow's id."""
+def flow_start_events(
+    broker: Broker, queue: str, most: int, states: Sequence[StateName]
+) -> dict[str, Message | None]:
+    """Returns the event that has started each of the flows that ``flows_by_state`` returns, by the flow's id."""
     stored = results_of(broker, queue)
     chosen = [state for state, name in STATES.items() if name in states]
     return {flow: _event_in(row) for state in chosen for flow, row in stored.flows(state, most)}

@@ -35,11 +35,11 @@ STATES: Final[dict[FlowState, StateName]] = {
     FlowState.CANCELLED: "cancelled",
 }
 """The name of each state, in the order in which flows are listed."""
-NOT_ENDED: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping")
+UNFINISHED_FLOW_STATES: Final[Sequence[StateName]] = ("dead", "waiting", "running", "sleeping")
 REWINDABLE: Final[Sequence[StateName]] = ("dead", "waiting", "sleeping")
 
-CANCELLING: Final = "cancelled, and has yet to compensate"
-RESUMING: Final = "about to continue"
+FLOW_IS_CANCELLING: Final = "cancelled, and has yet to compensate"
+FLOW_IS_RESUMING: Final = "about to continue"
 
 
 class Flow(Struct):
@@ -80,7 +80,9 @@ def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 10
     refuse_on_a_loop("list_flows", "asyncio.to_thread(list_flows, …)")
     if state is not None and state not in STATES.values():
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
-    found = latest(runtime.broker(), registry.queue(queue).name, limit, NOT_ENDED if state is None else [state])
+    found = flows_by_state(
+        runtime.broker(), registry.queue(queue).name, limit, UNFINISHED_FLOW_STATES if state is None else [state]
+    )
     return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
 
 
@@ -91,10 +93,10 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
 
     Raises PostroomError if the flow is running, has ended or has no such step, and on a running event loop."""
     refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
-    rewind(runtime.broker(), registry.queue(queue).name, flow_id, step)
+    rewind_to_step(runtime.broker(), registry.queue(queue).name, flow_id, step)
 
 
-def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
+def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:
     """Does what ``rewind_flow`` does, on this broker. With ``since``, it refuses a flow whose ``Flow.since`` has
     changed, so that a repeated request does not repeat the steps once more."""
     store, refusal = FlowStore(queue, broker), f"flow {flow_id!r} of queue {queue!r} cannot be rewound"
@@ -129,8 +131,8 @@ def rewind(broker: Broker, queue: str, flow_id: str, step: str, since: float | N
         broker.sweep_dead(queue, lambda letter: SweepAction.DROP if letter.id == flow_id else SweepAction.KEEP)
 
 
-def counts(
-    broker: Broker, queues: Sequence[str], states: Sequence[StateName] = NOT_ENDED
+def count_flows(
+    broker: Broker, queues: Sequence[str], states: Sequence[StateName] = UNFINISHED_FLOW_STATES
 ) -> dict[str, dict[StateName, int]]:
     """Counts the flows of these queues in these states, omitting queues without any. Like the functions below, raises
     Unsupported if flows cannot run on this broker."""
@@ -146,14 +148,14 @@ def steps_queue_of_flow(queue: str) -> str:
     return queue + STEPS_SUFFIX
 
 
-def signalled_by(queue: str) -> str:
+def flow_queue_of_signals(queue: str) -> str:
     """Returns the name of the flow's queue if this is its queue of signals, and otherwise an empty string."""
     return queue.removesuffix(SIGNALS_SUFFIX) if queue.endswith(SIGNALS_SUFFIX) else ""
 
 
 def timed_flow(queue: str, message: Message) -> str:
     """Returns the id of the flow whose wait this event ends. Empty if the event is no such timer."""
-    if not signalled_by(queue) or not message.id.startswith(TIMER_PREFIX):
+    if not flow_queue_of_signals(queue) or not message.id.startswith(TIMER_PREFIX):
         return ""
     try:
         return msgspec.json.decode(message.body, type=Timer).flow
@@ -161,7 +163,9 @@ def timed_flow(queue: str, message: Message) -> str:
         return ""
 
 
-def latest(broker: Broker, queue: str, most: int, states: Sequence[StateName] = NOT_ENDED) -> list[Flow]:
+def flows_by_state(
+    broker: Broker, queue: str, most: int, states: Sequence[StateName] = UNFINISHED_FLOW_STATES
+) -> list[Flow]:
     """Returns up to ``most`` flows for each of these states, those that entered it earliest first."""
     stored = results_of(broker, queue)
     return [
@@ -190,7 +194,7 @@ def _flow(stored: Results, queue: str, event: str, row: Row) -> Flow:
     return flow
 
 
-def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
+def find_flow(broker: Broker, queue: str, beginning: str) -> Flow | None:
     """Returns the flow with this id, or the only unfinished one whose id begins like this. None if there is none, or
     if it has done no step. Raises PostroomError if there are several."""
     stored = results_of(broker, queue)
@@ -201,12 +205,12 @@ def find(broker: Broker, queue: str, beginning: str) -> Flow | None:
     if len(ids) > 1:
         those = f"{safe(ids[0])} and {safe(ids[1])} among them"
         raise PostroomError(f"several flows of {queue!r} begin with {beginning!r}, {those}: give more of the id")
-    return find(broker, queue, ids[0]) if ids else None
+    return find_flow(broker, queue, ids[0]) if ids else None
 
 
-def summary(flow: Flow) -> str:
+def summarize_flow(flow: Flow) -> str:
     """Describes a flow in a list: ``what``, and whether it is cancelled."""
-    return "; ".join(filter(None, (CANCELLING if flow.cancelling else "", what(flow))))
+    return "; ".join(filter(None, (FLOW_IS_CANCELLING if flow.cancelling else "", what(flow))))
 
 
 def what(flow: Flow) -> str:
@@ -218,4 +222,4 @@ def what(flow: Flow) -> str:
         return f"until {moment(flow.until)}"
     if flow.step:
         return f"{'after ' if flow.state == 'running' else ''}step {safe(flow.step)}"
-    return RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)
+    return FLOW_IS_RESUMING if flow.state in ("waiting", "sleeping") else first_line(flow.error)

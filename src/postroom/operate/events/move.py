@@ -13,13 +13,13 @@ from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import kept_for
 from postroom.extensions.results.results import results_beside, results_of
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 JUST_ENDED: Final = 2.0
 """Seconds in which a broker may still count a consumer that has just ended."""
 
 
-class Moved(Struct):
+class MovedEvents(Struct):
     """How many events and dead letters of a queue were moved, and of how many events the steps and results."""
 
     queue: str
@@ -28,9 +28,9 @@ class Moved(Struct):
     results: int = 0
 
 
-def move(
+def move_events(
     old: Broker, new: Broker, queues: list[str], timeout: float, progress: Callable[[int], None]
-) -> Iterator[Moved]:
+) -> Iterator[MovedEvents]:
     """Moves waiting events, delayed events and dead letters of ``queues``, or of all known queues, with what flows
     remember and what events have returned. Yields the result for each queue. Ids, headers and attempts stay.
 
@@ -38,7 +38,7 @@ def move(
     to 500 events may be in ``new`` twice, with the same id. ``timeout``: seconds for each publish. ``progress`` gets
     the number of events moved so far. Raises PostroomError if a queue of ``old`` still has consumers.
     """
-    names = queues or known(old)
+    names = queues or known_queues(old)
     if not names:
         raise PostroomError(f"{old.url} cannot list its queues: name them, or the application with --app")
     with_keys = {queue.name for queue in registry.queues() if queue.has_keys}
@@ -49,9 +49,9 @@ def move(
         except MissingQueue:
             continue
         _wait_for_consumers(old, name, figures)
-        moved = Moved(name, results=_move_results(old, new, name))
+        moved = MovedEvents(name, results=_move_results(old, new, name))
 
-        def receive(messages: list[Message], delay: float, dead: bool, moved: Moved = moved) -> None:
+        def receive(messages: list[Message], delay: float, dead: bool, moved: MovedEvents = moved) -> None:
             nonlocal total
             for each in messages:
                 if REPLY_TO in each.headers:  # a reply cannot pass through another broker
@@ -98,3 +98,8 @@ def _move_results(old: Broker, new: Broker, queue: str) -> int:
         if old.results is not None:  # the application's database also says what run.once has done
             stored.forget(event)
     return number
+
+
+# Former names, until their last users have changed.
+move = move_events
+Moved = MovedEvents

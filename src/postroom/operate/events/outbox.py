@@ -13,11 +13,11 @@ from postroom.core.outbox.database import MissingTables, Waiting
 from postroom.core.relay.sources import Source, sources
 from postroom.errors import OutboxError
 
-READ_TIMEOUT = 5.0
+DATABASE_TIMEOUT = 5.0
 """Seconds in which a database must answer."""
 
 
-class Outbox(Struct, frozen=True):
+class OutboxState(Struct, frozen=True):
     """The outbox of one database. ``waiting``: by queue. ``relays``: how many run; None if it needs none, because the
     consumers publish what is there. ``error``: why these are unknown, or empty. ``make``: the command that makes
     its tables, if they are missing. ``risk``: why its events can get lost, or empty."""
@@ -34,37 +34,39 @@ class Outbox(Struct, frozen=True):
         return max((each.age for each in self.waiting.values()), default=None)
 
 
-NOTHING: Final = Waiting("", 0, math.inf)
+NOTHING_WAITING: Final = Waiting("", 0, math.inf)
 
 
-def by_queue(outboxes: list[Outbox]) -> dict[str, Waiting]:
+def waiting_by_queue(outboxes: list[OutboxState]) -> dict[str, Waiting]:
     """Sums up the waiting events of all outboxes by queue, leaving out databases that did not answer."""
     totals: dict[str, Waiting] = {}
     for outbox in outboxes:
         for queue, waiting in outbox.waiting.items():
-            total = totals.get(queue, NOTHING)
+            total = totals.get(queue, NOTHING_WAITING)
             totals[queue] = Waiting(queue, total.depth + waiting.depth, min(total.since, waiting.since))
     return totals
 
 
-def look(places: list[Source] | None = None) -> list[Outbox]:
+def read_outboxes(places: list[Source] | None = None) -> list[OutboxState]:
     """Reads these outboxes, by default those of the application, all at the same time, so that a database that hangs
     does not delay the others. Left out are read-only replicas, and an outbox that is neither used nor has events."""
     from concurrent.futures import wait  # --help does without
 
     places = sources() if places is None else places
-    answers = [(source, in_background(partial(read, source))) for source in places]
-    wait([answer for _, answer in answers], READ_TIMEOUT)
+    answers = [(source, in_background(partial(read_outbox, source))) for source in places]
+    wait([answer for _, answer in answers], DATABASE_TIMEOUT)
     outboxes = [answer.result() if answer.done() else _silent(source) for source, answer in answers]
     return [outbox for outbox in outboxes if outbox is not None]
 
 
-def _silent(source: Source) -> Outbox:
-    return Outbox(source.name, error=f"the outbox in database {source.name!r}: no answer within {READ_TIMEOUT:g} s")
+def _silent(source: Source) -> OutboxState:
+    return OutboxState(
+        source.name, error=f"the outbox in database {source.name!r}: no answer within {DATABASE_TIMEOUT:g} s"
+    )
 
 
-def read(source: Source) -> Outbox | None:
-    """Reads one outbox on the calling thread. Returns None for one that ``look`` leaves out."""
+def read_outbox(source: Source) -> OutboxState | None:
+    """Reads one outbox on the calling thread. Returns None for one that ``read_outboxes`` leaves out."""
     try:
         with closing(source.open()) as database:
             if not database.writable():
@@ -75,8 +77,14 @@ def read(source: Source) -> Outbox | None:
             risk = mounts.trouble(database.file())
             error = risk if database.in_lost_log() else ""
             relays = database.relays() if source.used else None
-            return Outbox(database.name, waiting, relays, error, risk=risk)
+            return OutboxState(database.name, waiting, relays, error, risk=risk)
     except OutboxError as error:
         if isinstance(error, MissingTables) and not source.used:
             return None
-        return Outbox(source.name, error=str(error), make=source.make if isinstance(error, MissingTables) else "")
+        return OutboxState(
+            source.name, error=str(error), make=source.make if isinstance(error, MissingTables) else ""
+        )
+
+
+# Former names, until their last users have changed.
+read = read_outbox

@@ -6,22 +6,26 @@ from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
 
 
-def cancel(broker: Broker, queue: str, event_id: str) -> bool | None:
+def cancel_waiting_event(broker: Broker, queue: str, event_id: str) -> bool | None:
     """Cancels an event as ``Broker.cancel`` does, and also a waiting flow, which has no event."""
     return cancelling.cancel(broker, queue, event_id, False, lambda: broker.cancel(queue, event_id, False))
 
 
-def purge(broker: Broker, queue: str) -> int:
+def purge_queue(broker: Broker, queue: str) -> int:
     """Deletes the ready and delayed events, and the flows that wait without one. Returns how many."""
     deleted = broker.purge(queue)
     stored = results_beside(broker, queue)
     return deleted + (0 if stored is None else stored.forget_flows(FlowState.WAITING, FlowState.SLEEPING))
 
 
-def purge_dead(broker: Broker, queue: str) -> int:
+def purge_dead_letters(broker: Broker, queue: str) -> int:
     """Deletes the dead letters, and returns how many."""
     deleted = broker.purge_dead(queue)
     stored = results_beside(broker, queue)
     if stored is not None:
         stored.forget_flows(FlowState.DEAD)
     return deleted
+
+
+# Former names, until their last users have changed.
+cancel = cancel_waiting_event

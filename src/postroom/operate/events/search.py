@@ -22,14 +22,14 @@ from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.errors import PostroomError
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 from . import flows
 from .contents import Kept, in_attempt, in_kept, in_message, kept_rows, mark
-from .outbox import look
+from .outbox import read_outboxes
 
-STATES: Final = ("ready", "delayed", "running", "finished", "dead", "flow")
-OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped", "interrupted")
+SEARCH_STATES: Final = ("ready", "delayed", "running", "finished", "dead", "flow")
+ATTEMPT_OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped", "interrupted")
 MIN_PREFIX_LENGTH: Final = 6
 """A shorter text is not taken for the beginning of an id."""
 MIN_READ: Final = 500
@@ -43,7 +43,7 @@ REPORT_TIMEOUT: Final = 0.4
 """Seconds in which consumers must say which events they run."""
 
 
-class Query(Struct, frozen=True):
+class SearchQuery(Struct, frozen=True):
     """What to find. An empty field allows everything.
 
     ``text`` is an id or its beginning, or a value as ``matching.Value`` finds it with ``words``. ``event`` is a whole
@@ -54,7 +54,7 @@ class Query(Struct, frozen=True):
 
     text: str = ""
     queue: str = ""
-    states: tuple[str, ...] = STATES
+    states: tuple[str, ...] = SEARCH_STATES
     name: str = ""
     outcome: str = ""
     event: str = ""
@@ -66,10 +66,10 @@ class Query(Struct, frozen=True):
     """Whether a text of any length counts as the beginning of an id."""
 
 
-class Hit(Struct):
-    """An event that was found. ``state`` is one of ``STATES``, and ``detail`` is a finished attempt's outcome or a
-    flow's state. ``at`` is when it was published, is due, ended or was buried, in seconds since the epoch. ``body``
-    is None if the payload is not known. ``mark`` is its fingerprint, or empty if no action applies to it."""
+class SearchHit(Struct):
+    """An event that was found. ``state`` is one of ``SEARCH_STATES``, and ``detail`` is a finished attempt's outcome
+    or a flow's state. ``at`` is when it was published, is due, ended or was buried, in seconds since the epoch.
+    ``body`` is None if the payload is not known. ``mark`` is its fingerprint, or empty if no action applies to it."""
 
     queue: str
     id: str
@@ -103,12 +103,12 @@ class Hit(Struct):
         return words.get(self.state, "started" if self.state == "running" else "changed")
 
 
-class Result(Struct):
+class SearchResult(Struct):
     """``hits`` has the first hits of each state, and ``counts`` how many were found. ``more`` has the states with
     more hits than were counted. ``gaps`` has a sentence for each part that was not searched: while there is one, the
     absence of a hit proves nothing. ``timed_out``: more time would close a gap."""
 
-    hits: list[Hit] = []
+    hits: list[SearchHit] = []
     counts: Counter[str] = field(default_factory=Counter)
     more: set[str] = set()
     gaps: list[str] = []
@@ -116,12 +116,12 @@ class Result(Struct):
     cursor: str = ""
 
 
-def search(
-    broker: Broker, query: Query, limit: int, seconds: float, keep: Callable[[Hit], bool] | None = None
-) -> Result:
+def search_events(
+    broker: Broker, query: SearchQuery, limit: int, seconds: float, keep: Callable[[SearchHit], bool] | None = None
+) -> SearchResult:
     """Searches for about ``seconds`` at most, and returns up to ``limit`` hits of each state. ``keep`` is called with
     every hit, and says whether it counts. Raises BrokerError if the broker is unavailable."""
-    until, names = time.monotonic() + seconds, known(broker)
+    until, names = time.monotonic() + seconds, known_queues(broker)
     queues = [query.queue] if query.queue else names
     run = _Search(broker, query, queues, limit, until, keep)
     if not queues and not broker.sees_inside:
@@ -146,7 +146,7 @@ def search(
 def outbox_gaps(queue: str = "") -> list[str]:
     """Returns a sentence for each outbox that holds events of this queue, or of any, or that cannot be read."""
     gaps = []
-    for outbox in look():
+    for outbox in read_outboxes():
         waiting = sum(each.depth for name, each in outbox.waiting.items() if queue in ("", name))
         if waiting:
             gaps.append(f"The outbox of {outbox.name} is not searched, and holds {counted(waiting)}.")
@@ -155,7 +155,7 @@ def outbox_gaps(queue: str = "") -> list[str]:
     return gaps
 
 
-def _place(hit: Hit) -> tuple[int, float]:
+def _place(hit: SearchHit) -> tuple[int, float]:
     """Sorts by state. Waiting events are in the order in which they run, and ended ones newest first."""
     order = ("dead", "running", "flow", "ready", "delayed", "finished").index(hit.state)
     return order, (hit.at or 0.0) * (-1 if hit.state in ("dead", "finished") else 1)
@@ -165,13 +165,13 @@ class _Search:
     def __init__(
         self,
         broker: Broker,
-        query: Query,
+        query: SearchQuery,
         queues: list[str],
         limit: int,
         until: float,
-        keep: Callable[[Hit], bool] | None,
+        keep: Callable[[SearchHit], bool] | None,
     ) -> None:
-        self.result = Result()
+        self.result = SearchResult()
         self._broker = broker
         self._query = query
         self._queues = queues
@@ -218,7 +218,9 @@ class _Search:
             event = kept.message or Message(kept.event, b"", {}, 0.0)
             if self._has_name(name := h.name_of(event.headers)):
                 state = flows.STATES.get(FlowState(kept.row.state), "")
-                hit = Hit(kept.queue, kept.event, "flow", kept.row.at, name, body=event.body or None, detail=state)
+                hit = SearchHit(
+                    kept.queue, kept.event, "flow", kept.row.at, name, body=event.body or None, detail=state
+                )
                 hit.mark = flow_mark(kept)
                 self._add(hit)
 
@@ -240,7 +242,7 @@ class _Search:
                 continue
             consumers[queue] = its.consumers
             places += [(size, queue, state) for state, size in self._sizes(its, delayed).items() if size]
-        held: dict[tuple[str, str], Hit] = {}
+        held: dict[tuple[str, str], SearchHit] = {}
         for number, (size, queue, state) in enumerate(sorted(places)):
             try:
                 self._browse(queue, state, size, len(places) - number, held)
@@ -264,7 +266,7 @@ class _Search:
         return sizes
 
     def _browse(
-        self, queue: str, state: EventState, size: int, places: int, held: dict[tuple[str, str], Hit]
+        self, queue: str, state: EventState, size: int, places: int, held: dict[tuple[str, str], SearchHit]
     ) -> None:
         """Searches one place, which has about ``size`` events. ``places`` of them share the remaining time."""
         now, read, wanted = time.monotonic(), 0, str(state) in self._query.states
@@ -305,7 +307,7 @@ class _Search:
                 f"the first {MAX_PEEKED:,}, and none that has a key."
             )
 
-    def _in_hand(self, held: dict[tuple[str, str], Hit], consumers: dict[str, int]) -> None:
+    def _in_hand(self, held: dict[tuple[str, str], SearchHit], consumers: dict[str, int]) -> None:
         """Asks the consumers which of the events in hand run. The others are prefetched, and count as ready."""
         sees = self._broker.sees_inside
         if not (held or (not sees and "running" in self._query.states)):
@@ -321,7 +323,7 @@ class _Search:
         answers = Counter(report.queue for report in reports)
         for (queue, event), (each, _) in running.items() if not sees else ():
             if self._matches(queue, False, Message(event, b"", {h.NAME: each.name}, 0.0)):
-                held[queue, event] = Hit(queue, event, "running", None, each.name)
+                held[queue, event] = SearchHit(queue, event, "running", None, each.name)
         for key, hit in held.items():
             if key in running:
                 each, report = running[key]
@@ -456,7 +458,7 @@ class _Search:
     def _has_name(self, name: str) -> bool:
         return not self._query.name or name == self._query.name or fnmatchcase(name, self._query.name)
 
-    def _add(self, hit: Hit) -> None:
+    def _add(self, hit: SearchHit) -> None:
         key = hit.queue, hit.id
         if hit.state != "flow" and (flow := self._flows.get(key)) and flow.is_unfinished_flow:
             if flow.row.state in (FlowState.WAITING, FlowState.SLEEPING):
@@ -475,10 +477,12 @@ class _Search:
         self.result.timed_out = True
 
 
-def hit_of(queue: str, event: Browsed) -> Hit:
+def hit_of(queue: str, event: Browsed) -> SearchHit:
     message, headers = event.message, event.message.headers
     state = "running" if event.state is EventState.IN_HAND else str(event.state)
-    hit = Hit(queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers)
+    hit = SearchHit(
+        queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers
+    )
     hit.attempt, hit.error = h.number(headers, h.ATTEMPTS) + 1, h.text(headers, h.LAST_ERROR)
     hit.published, hit.failed = message.published, h.was_rescheduled(headers)
     hit.timer_of = flows.timed_flow(queue, message)
@@ -492,8 +496,10 @@ def hit_of(queue: str, event: Browsed) -> Hit:
     return hit
 
 
-def finished_hit(attempt: Attempt) -> Hit:
-    hit = Hit(attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error)
+def finished_hit(attempt: Attempt) -> SearchHit:
+    hit = SearchHit(
+        attempt.queue, attempt.id, "finished", attempt.ended, attempt.name, attempt.attempt, attempt.error
+    )
     hit.body, hit.detail, hit.seconds, hit.host = attempt.payload, attempt.outcome, attempt.seconds, attempt.host
     hit.fields = {path: ", ".join(values) for path, values in attempt.fields.items()}
     return hit

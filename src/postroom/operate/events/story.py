@@ -18,24 +18,34 @@ from postroom.extensions.results.discarded import is_noted, why_discarded
 from postroom.extensions.results.outcomes import why_not_kept
 from postroom.extensions.results.results import Row, results_beside
 from postroom.extensions.results.states import ResultState
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 from .contents import CELERY_RESULTS
-from .search import STATES, Hit, Query, Result, finished_hit, history_gaps, hit_of, outbox_gaps, search
+from .search import (
+    SEARCH_STATES,
+    SearchHit,
+    SearchQuery,
+    SearchResult,
+    finished_hit,
+    history_gaps,
+    hit_of,
+    outbox_gaps,
+    search_events,
+)
 
 MAX_ATTEMPTS: Final = 100
 MAX_CHILDREN: Final = 50
 """How many of the events that it has published are listed, in each state."""
 
 
-class Story(Struct):
+class EventStory(Struct):
     """One event. ``now`` says how it stands, and is None if that is not known. ``attempts`` are the latest recorded
     ones, oldest first. ``body`` is its payload and ``result`` what its worker has returned, if they are kept.
     ``parent`` is the queue and id of the event that has published it. ``gaps`` say what may be missing."""
 
     queue: str
     id: str
-    now: Hit | None = None
+    now: SearchHit | None = None
     is_flow: bool = False
     published: float | None = None
     body: bytes | None = None
@@ -43,19 +53,19 @@ class Story(Struct):
     result: bytes | None = None
     attempts: list[Attempt] = []
     parent: tuple[str, str] = ("", "")
-    children: Result | None = None
+    children: SearchResult | None = None
     gaps: list[str] = []
 
 
-def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
+def event_story(broker: Broker, queue: str, event: str, seconds: float) -> EventStory:
     """Looks for an event for about ``seconds`` at most. Raises BrokerError if the broker is unavailable."""
-    its = Story(queue, event)
+    its = EventStory(queue, event)
     if not event or not may_be_id(queue, event) or queue == CELERY_RESULTS or is_stream(queue):
         return its
-    unfinished = tuple(state for state in STATES if state != "finished")
+    unfinished = tuple(state for state in SEARCH_STATES if state != "finished")
     until = time.monotonic() + seconds
     # In a long queue, asking the broker afterwards takes much of the time.
-    found = search(broker, Query(queue=queue, states=unfinished, event=event), 5, seconds / 4)
+    found = search_events(broker, SearchQuery(queue=queue, states=unfinished, event=event), 5, seconds / 4)
     hits = found.hits + (_beyond_the_search(broker, queue, event) if found.timed_out and not found.hits else [])
     its.gaps = [] if hits else found.gaps
     try:
@@ -73,7 +83,7 @@ def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
                 its.gaps.append(f"It is done, but {why}.")
             else:
                 its.result = row.body
-            hits += [] if hits or its.attempts else [Hit(queue, event, "finished", row.at, detail="consumed")]
+            hits += [] if hits or its.attempts else [SearchHit(queue, event, "finished", row.at, detail="consumed")]
         if row and is_noted(row):
             hits = hits or _discarded(its, row)
         elif row and not why_not_kept(row):
@@ -93,15 +103,15 @@ def story(broker: Broker, queue: str, event: str, seconds: float) -> Story:
         its.gaps += outbox_gaps(queue)
     else:
         left = min(seconds / 2, max(seconds / 4, until - time.monotonic()))
-        its.children = search(broker, Query(parent=event), MAX_CHILDREN, left)
+        its.children = search_events(broker, SearchQuery(parent=event), MAX_CHILDREN, left)
         if its.children.timed_out or not broker.sees_inside:
             its.gaps.append("Events that it has published may be missing from the list until they have run.")
     return its
 
 
-def _discarded(its: Story, row: Row) -> list[Hit]:
+def _discarded(its: EventStory, row: Row) -> list[SearchHit]:
     """Returns the end of an event that its row says was discarded, unless its latest attempt says that or more."""
-    hit = Hit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
+    hit = SearchHit(its.queue, its.id, "finished", row.at, error=why_discarded(row), detail="dropped")
     for last in its.attempts[-1:]:
         if last.started > row.at or last.outcome == "dropped":
             return []
@@ -109,27 +119,29 @@ def _discarded(its: Story, row: Row) -> list[Hit]:
     return [hit]
 
 
-def find_event_story(broker: Broker, queue: str, beginning: str, seconds: float) -> Story:
+def find_event_story(broker: Broker, queue: str, beginning: str, seconds: float) -> EventStory:
     """Returns the story of the event whose id is this text, or else begins with it. ``queue`` may be empty. Raises
     PostroomError if there are several."""
     queue, event = _locate(broker, queue, beginning, seconds) or (queue, beginning)
-    return story(broker, queue, event, seconds) if queue else _without_queue(broker, event)
+    return event_story(broker, queue, event, seconds) if queue else _without_queue(broker, event)
 
 
-def _without_queue(broker: Broker, event: str) -> Story:
+def _without_queue(broker: Broker, event: str) -> EventStory:
     """Returns the story of an event that ``_locate`` has not found, which has only gaps."""
     try:
-        return Story("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
+        return EventStory("", event, gaps=history_gaps(broker, None, created(event)) + outbox_gaps())
     except PostroomError as error:
-        return Story("", event, gaps=[f"It may have finished, but the history could not be read: {error}"])
+        return EventStory("", event, gaps=[f"It may have finished, but the history could not be read: {error}"])
 
 
 def _locate(broker: Broker, queue: str, beginning: str, seconds: float) -> tuple[str, str] | None:
     """Returns the queue and the whole id of the event whose id is this text, or else begins with it. ``queue`` may be
     empty. Raises PostroomError if there are several."""
-    hits = search(broker, Query(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds).hits
+    hits = search_events(
+        broker, SearchQuery(beginning, queue, readable=lambda _: False, any_prefix=True), 50, seconds
+    ).hits
     whole = {(hit.queue, hit.id) for hit in hits if hit.id == beginning}
-    whole = whole or set(_kept(broker, [queue] if queue else known(broker), beginning))
+    whole = whole or set(_kept(broker, [queue] if queue else known_queues(broker), beginning))
     found = sorted(whole or {(hit.queue, hit.id) for hit in hits if hit.id.startswith(beginning)})
     if len(found) > 1:
         those = " and ".join(f"{event!r} of {queue}" for queue, event in found[:2])
@@ -148,7 +160,7 @@ def _kept(broker: Broker, queues: list[str], event: str) -> Iterator[tuple[str, 
                 yield queue, event
 
 
-def _beyond_the_search(broker: Broker, queue: str, event: str) -> list[Hit]:
+def _beyond_the_search(broker: Broker, queue: str, event: str) -> list[SearchHit]:
     """Asks the broker for an event in a queue that is too long to read. The payload of a ready one stays unknown."""
     found = broker.find(queue, event)
     if found is None:

@@ -18,7 +18,7 @@ from postroom.core.executor.protocol import Start
 from postroom.core.queues import registry
 from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.import_application import load, what_and_where
+from postroom.operate.import_application import describe_import_error, load_application
 
 from .problems import ProblemFinder
 
@@ -87,13 +87,13 @@ def _answer(start: Start) -> Findings | str:
     except PostroomError as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - the consumer reports it
-        return what_and_where(error)
+        return describe_import_error(error)
 
 
 @cache
 def _finder(app: str, /, **flags: str) -> ProblemFinder:
     runtime.override(**flags)
-    load(app)
+    load_application(app)
     return ProblemFinder(runtime.broker())
 
 

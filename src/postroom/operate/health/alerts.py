@@ -40,7 +40,7 @@ from .alert_messages import AlertMessage, send
 
 log = logging.getLogger("postroom")
 
-STREAM: Final = "alerts.stream"
+ALERTS_STREAM: Final = "alerts.stream"
 EVERY: Final = 30.0
 """Seconds from one check to the next."""
 LEASE: Final = 90.0
@@ -68,7 +68,7 @@ class Record(Struct):
     open: dict[str, Incident] = {}
 
 
-async def watch(broker: Broker, url: str) -> None:
+async def send_alerts(broker: Broker, url: str) -> None:
     """Takes part in sending alerts to ``url`` until it is cancelled."""
     watcher = Watcher(broker, url)
     in_background(watcher.run, "postroom-alerts")
@@ -147,7 +147,7 @@ class Watcher:
             self._host_lock.release()
 
     def _read(self) -> None:
-        record = read_record(self._broker.newest(STREAM), Record) or Record(0, 0.0, {})
+        record = read_record(self._broker.newest(ALERTS_STREAM), Record) or Record(0, 0.0, {})
         if record.at != self._newest.at:
             self._newest_since = time.monotonic()
         self._newest = record
@@ -176,7 +176,7 @@ class Watcher:
             return
         record = Record(self._newest.number + 1, time.time(), {}, leader, self._consumers, self._incidents)
         self._broker.publish(
-            STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
+            ALERTS_STREAM, [Message(new_id(), msgspec.json.encode(record), {}, record.at)], 0, WRITE_TIMEOUT
         )
 
     def _continues_alone(self) -> bool:
@@ -196,7 +196,7 @@ class Watcher:
         self._consumers = findings.consumers or self._consumers
         problems = findings.problems
         if self._failures and not any(problem.state in NOTHING_KNOWN for problem in problems):
-            what = f"the stream {STREAM} cannot be used: {self._failure}"
+            what = f"the stream {ALERTS_STREAM} cannot be used: {self._failure}"
             problems.append(Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, "postroom doctor"))
         result = compare(self._incidents, problems, time.time())
         self._incidents, self._unshared = result.incidents, True
@@ -244,3 +244,7 @@ class HostLock:
             with suppress(OSError):
                 held[0].unlink()
             os.close(held[1])
+
+
+# Former names, until their last users have changed.
+watch = send_alerts

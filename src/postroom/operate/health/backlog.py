@@ -9,13 +9,13 @@ from postroom.brokers.base import Broker
 from postroom.core.queues import registry
 from postroom.errors import BrokerError
 
-from .listing import ListedQueue, in_broker
+from .listing import ListedQueue, list_queues_in_broker
 
-SHARED: Final = "shared"
+SHARED_CONSUMER: Final = "shared"
 MAX_LABEL_LENGTH: Final = 54  # Kubernetes allows 63, and KEDA names its autoscaler keda-hpa-NAME
 
 
-def consumers() -> dict[str, list[str]]:
+def queues_by_consumer() -> dict[str, list[str]]:
     """Returns the queues of each consumer: ``shared``, and ``queue-NAME`` for each dedicated queue. A dedicated queue
     comes first in its list, before its companions."""
     assignments = registry.assignments()
@@ -23,21 +23,21 @@ def consumers() -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for queue, each in assignments.items():
         if queue not in companions:
-            name = label(f"queue-{queue}") if each.options.dedicated else SHARED
+            name = kubernetes_label(f"queue-{queue}") if each.options.dedicated else SHARED_CONSUMER
             found[name] = list(dict.fromkeys([*found.get(name, []), queue, *each.companions]))
     return found
 
 
-def as_json(broker: Broker) -> str:
+def backlog_as_json(broker: Broker) -> str:
     """Returns, for each consumer, how many events are ready or in hand in those of its queues that are not paused.
     Raises BrokerError, so that an autoscaler does not mistake an outage for an empty queue."""
-    served = consumers()
-    listed = in_broker(broker, list({queue for queues in served.values() for queue in queues}))
+    served = queues_by_consumer()
+    listed = list_queues_in_broker(broker, list({queue for queues in served.values() for queue in queues}))
     events = {state.queue: _events(state) for state in listed.queues}
     return json.dumps({name: sum(events[queue] for queue in queues) for name, queues in served.items()}) + "\n"
 
 
-def label(name: str) -> str:
+def kubernetes_label(name: str) -> str:
     """Returns the name as Kubernetes allows it. If it has to be changed, a hash keeps it unique."""
     plain = re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
     if plain == name and len(name) <= MAX_LABEL_LENGTH:

@@ -10,7 +10,7 @@ from postroom.base.policy.report import Running, WorkerReport, backlog, stranger
 
 from .listing import REPORT_TIMEOUT
 
-SHARED_NEXT: Final = "give one of them the setting namespace"
+SHARED_REMEDY: Final = "give one of them the setting namespace"
 
 
 def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tuple[str, str]:
@@ -49,7 +49,7 @@ def describe(queue: str, seen: Seen, judgement: Judgement, bounds: Bounds) -> tu
             return f"{sick.consumer} does not consume: {sick.problem}", f"postroom queues {queue}"
         case CheckState.OTHER_PROJECT:
             other = next(filter(None, (stranger(seen.reports, each.project) for each in seen.reports)))
-            return shared_with(other), SHARED_NEXT
+            return shared_with(other), SHARED_REMEDY
         case CheckState.NO_ANSWER:
             answered = f"{checks.answering(seen)} of {counted(seen.consumers, 'consumer')} answered"
             others = "the others hang, or have lost the broker"

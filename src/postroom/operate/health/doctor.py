@@ -25,21 +25,21 @@ from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.events.outbox import Outbox, look
-from postroom.operate.import_application import load
-from postroom.operate.queue_names import known
+from postroom.operate.events import OutboxState, read_outboxes
+from postroom.operate.import_application import load_application
+from postroom.operate.queue_names import known_queues
 
-from .check_texts import SHARED_NEXT, how_long, shared_with
-from .listing import ListedQueue, in_broker
+from .check_texts import SHARED_REMEDY, how_long, shared_with
+from .listing import ListedQueue, list_queues_in_broker
 from .problems import ProblemFinder
-from .run_checks import ALL_CONSUMERS, LATE, declared_bounds, is_abandoned, judged
+from .run_checks import ALL_CONSUMERS, OUTBOX_BOUNDS, declared_bounds, is_abandoned, judged
 
 SLOW = 2.0  # seconds for an answer of the broker
 OF_OUTBOXES = (CheckState.OUTBOX_LATE, CheckState.NO_RELAY, CheckState.NO_DATABASE, CheckState.NO_TABLES)
 """The problems that ``_outbox`` has already reported, with more advice than the list has."""
 
 
-def diagnose() -> Iterator[Finding]:
+def diagnose_application() -> Iterator[Finding]:
     """Yields the findings of all checks. Ends early if a problem makes the remaining ones impossible."""
     yield Finding.ok("versions", f"Postroom {version('postroom')}, Python {sys.version.split()[0]}")
     try:
@@ -51,7 +51,7 @@ def diagnose() -> Iterator[Finding]:
                 "name it with --app MODULE or POSTROOM_APP",
             )
         else:
-            load(app)
+            load_application(app)
             yield Finding.ok("application", f"{app} is imported")
         current = settings()
     except PostroomError as error:
@@ -60,7 +60,7 @@ def diagnose() -> Iterator[Finding]:
     yield from _settings(current)
     yield from _schedules()
     try:
-        for outbox in look():
+        for outbox in read_outboxes():
             yield _outbox(outbox, about := f"outbox {outbox.name}")
             if outbox.risk and not outbox.error:
                 yield Finding.warning(about, outbox.risk)
@@ -85,7 +85,7 @@ def _settings(current: Settings) -> Iterator[Finding]:
             "no setting names the broker, so a program that starts in another folder uses another file",
             'configure(broker="sqlite:///postroom.db") in your application: it means the folder of that module',
         )
-    for unsafe in (password_in_url(current), secrets_file(current)):
+    for unsafe in (diagnose_password_in_url(current), diagnose_secrets_file(current)):
         if unsafe is not None:
             yield unsafe
 
@@ -96,7 +96,7 @@ def _schedules() -> Iterator[Finding]:
             yield Finding.warning(f"schedule {name}", found.what, found.advice)
 
 
-def password_in_url(current: Settings) -> Finding | None:
+def diagnose_password_in_url(current: Settings) -> Finding | None:
     """Warns about a password in the broker's URL, because settings are printed and kept in version control."""
     if current.secrets is not None or current.database is not None or masked(current.broker) == current.broker:
         return None
@@ -107,7 +107,7 @@ def password_in_url(current: Settings) -> Finding | None:
     )
 
 
-def secrets_file(current: Settings) -> Finding | None:
+def diagnose_secrets_file(current: Settings) -> Finding | None:
     """Checks that the secrets file can be read, but not by every user."""
     if current.secrets is None:
         return None
@@ -123,7 +123,7 @@ def secrets_file(current: Settings) -> Finding | None:
     return Finding.warning("settings", f"every user may read the secrets in {path}", f"chmod o= {path}")
 
 
-def _outbox(outbox: Outbox, about: str) -> Finding:
+def _outbox(outbox: OutboxState, about: str) -> Finding:
     if outbox.make:
         return Finding.problem(about, "its tables are missing, so publishing in a transaction fails", outbox.make)
     if outbox.error:
@@ -132,7 +132,7 @@ def _outbox(outbox: Outbox, about: str) -> Finding:
         )
     depth, age = sum(each.depth for each in outbox.waiting.values()), outbox.age()
     what = "nothing waits" if age is None else f"{counted(depth)} waiting, the oldest for {age:,.0f} s"
-    severity = checks.outbox(age, outbox.relays, LATE).level
+    severity = checks.outbox(age, outbox.relays, OUTBOX_BOUNDS).level
     level = Finding.problem if severity is Level.CRITICAL else Finding.warning
     if outbox.relays is None:
         return level(about, what, "postroom process_queue: consumers publish it; if one runs, its log says why not")
@@ -177,13 +177,13 @@ def _broker(current: Settings) -> Iterator[Finding]:
     try:
         broker = connect(current.broker, current.secrets, current.management)
         if not (yield from broker.diagnose([queue.name for queue in registry.queues()])):
-            yield from of_extensions(None)
+            yield from diagnose_extensions(None)
             return
         started = time.monotonic()
         delayed = broker.delayed()
     except PostroomError as error:
         yield Finding.problem("broker", str(error))
-        yield from of_extensions(None)
+        yield from diagnose_extensions(None)
         return
     took = time.monotonic() - started
     if took > SLOW:
@@ -191,7 +191,7 @@ def _broker(current: Settings) -> Iterator[Finding]:
     else:
         yield Finding.ok("broker", f"{broker.url} answered in {1000 * took:.0f} ms")
     try:
-        yield from of_extensions(broker)
+        yield from diagnose_extensions(broker)
         yield from queues(broker)
     except PostroomError as error:
         yield Finding.problem("queues", str(error))
@@ -200,7 +200,7 @@ def _broker(current: Settings) -> Iterator[Finding]:
     yield Finding.ok("queues", f"{delayed:,} delayed")
 
 
-def of_extensions(broker: Broker | None) -> Iterator[Finding]:
+def diagnose_extensions(broker: Broker | None) -> Iterator[Finding]:
     """Yields the findings of the extensions. Without a broker, those about settings and code. Raises BrokerError."""
     for extension in runtime.current().extensions.select(Extension.diagnose):
         yield from extension.diagnose(broker)
@@ -208,12 +208,12 @@ def of_extensions(broker: Broker | None) -> Iterator[Finding]:
 
 def queues(broker: Broker) -> Iterator[Finding]:
     """Checks every queue that is declared or exists, and yields the list of problems. Raises BrokerError."""
-    names = known(broker)
+    names = known_queues(broker)
     if not names:
         yield Finding.warning(
             "queues", "none is declared and none is known to exist", "name the application with --app"
         )
-    listed = in_broker(broker, names, starting=registry.assignments())
+    listed = list_queues_in_broker(broker, names, starting=registry.assignments())
     finder = ProblemFinder(broker)
     found = [each for each in finder.find(listed) if not _is_reported(each)]
     for state in listed.queues:
@@ -278,10 +278,16 @@ def _without_problem(state: ListedQueue) -> Iterator[Finding]:
         yield from (Finding.warning(about, each.what, each.remedy) for each in found)
         return
     if state.queue in registry.assignments() and (other := stranger(state.reports, packages())):
-        yield Finding.warning(about, shared_with(other), SHARED_NEXT)
+        yield Finding.warning(about, shared_with(other), SHARED_REMEDY)
         return
     if figures is None:
         yield Finding.ok(about, "it does not exist yet; the first publish or worker creates it")
     else:
         at_work = f", {how_long(state.running)}" if state.running else ""
         yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")
+
+
+# Former names, until their last users have changed.
+of_extensions = diagnose_extensions
+password_in_url = diagnose_password_in_url
+secrets_file = diagnose_secrets_file

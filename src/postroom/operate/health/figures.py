@@ -8,9 +8,9 @@ from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, UnknownQueue
-from postroom.operate.events.outbox import look
+from postroom.operate.events import read_outboxes
 
-from .listing import ListedQueue, listing
+from .listing import ListedQueue, list_queues
 
 
 class QueueFigures(Struct, frozen=True):
@@ -50,19 +50,19 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     names = [each if isinstance(each, str) else registry.queue(each).name for each in queues]
     if not names and not broker().sees_inside:
         current().registry.import_workers()
-    outboxes = look()
+    outboxes = read_outboxes()
     try:
-        listed = listing(broker(), names, outboxes, flows=True).queues
+        listed = list_queues(broker(), names, outboxes, flows=True).queues
     except UnknownQueue:
         current().registry.import_workers()
-        listed = listing(broker(), names, outboxes, flows=True).queues
+        listed = list_queues(broker(), names, outboxes, flows=True).queues
     for state in listed:
         if state.error is not None:
             raise BrokerError(state.error)
-    return {state.queue: of_listed(state) for state in listed}
+    return {state.queue: figures_of_listed_queue(state) for state in listed}
 
 
-def of_listed(state: ListedQueue) -> QueueFigures:
+def figures_of_listed_queue(state: ListedQueue) -> QueueFigures:
     """Returns the figures of a queue for which the broker has answered. One that does not exist yet is empty."""
     outbox = state.outbox
     return QueueFigures(

@@ -14,9 +14,8 @@ from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow
-from postroom.operate.events.flows import counts
-from postroom.operate.events.outbox import NOTHING, Outbox, by_queue
-from postroom.operate.queue_names import check, known
+from postroom.operate.events import NOTHING_WAITING, OutboxState, count_flows, waiting_by_queue
+from postroom.operate.queue_names import known_queues, require_queue
 
 REPORT_TIMEOUT = 2.0
 """Seconds in which the consumers must answer. They run no code of the application that could delay them."""
@@ -57,7 +56,7 @@ class ListedQueue(Struct):
         return put_off(self.reports)
 
 
-class Listing(Struct):
+class QueueListing(Struct):
     """The state of several queues. ``delayed``: their delayed events in total; None if unknown. ``silenced``: why the
     consumers cannot be asked; empty if they can."""
 
@@ -72,39 +71,41 @@ class Listing(Struct):
         return self.delayed if unknown else None
 
 
-def listing(
+def list_queues(
     broker: Broker,
     queues: list[str],
-    outboxes: list[Outbox],
+    outboxes: list[OutboxState],
     age: float = 0.0,
     everyone: bool = False,
     flows: bool = False,
-) -> Listing:
+) -> QueueListing:
     """Returns the state of ``queues``, or of all known queues. If the broker cannot be reached, only what waits in
     the outboxes. ``age``: as for ``Broker.all_figures``. ``everyone``: as for ``Broker.reports``. ``flows``: whether
     to count the flows that wait.
 
     Raises BrokerError if nothing waits there either, UnknownQueue, and PostroomError if no queue is known."""
-    waits = by_queue(outboxes)
+    waits = waiting_by_queue(outboxes)
     try:
         listed = _of_broker(broker, queues, waits, age, everyone)
     except BrokerError as error:
         if not waits:
             raise
-        listed = Listing([ListedQueue(name, None, str(error)) for name in queues or sorted(waits)], None)
+        listed = QueueListing([ListedQueue(name, None, str(error)) for name in queues or sorted(waits)], None)
     if outboxes:
         # If a database is away, it is unknown what waits there. If it has no table, nothing waits.
-        none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING
+        none = None if any(outbox.error and not outbox.make for outbox in outboxes) else NOTHING_WAITING
         for state in listed.queues:
             state.outbox = waits.get(state.queue, none)
     return with_flows(broker, listed) if flows else listed
 
 
-def _of_broker(broker: Broker, queues: list[str], waits: dict[str, Waiting], age: float, everyone: bool) -> Listing:
+def _of_broker(
+    broker: Broker, queues: list[str], waits: dict[str, Waiting], age: float, everyone: bool
+) -> QueueListing:
     for queue in queues:
         if queue not in waits:
-            check(broker, queue)
-    names = queues or sorted({*known(broker), *waits})
+            require_queue(broker, queue)
+    names = queues or sorted({*known_queues(broker), *waits})
     # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
     delayed = broker.delayed(age)
     if not names and not broker.sees_inside:
@@ -112,18 +113,18 @@ def _of_broker(broker: Broker, queues: list[str], waits: dict[str, Waiting], age
             "RabbitMQ cannot list its queues over AMQP: name the application with --app MODULE, "
             "the queues, or its management API in the setting management"
         )
-    listed = in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
+    listed = list_queues_in_broker(broker, [name for name in names if not is_stream(name)], age, everyone=everyone)
     states = {state.queue: state for state in listed.queues}
-    return Listing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.silenced)
+    return QueueListing([states.get(name) or ListedQueue(name, None) for name in names], delayed, listed.silenced)
 
 
-def with_flows(broker: Broker, listed: Listing) -> Listing:
+def with_flows(broker: Broker, listed: QueueListing) -> QueueListing:
     """Adds how many flows of each queue wait for their steps, or for a notification. They have no event, so they are
     in no other number of the queue. If they cannot be counted, that is logged."""
     if broker.results is None and not any(has_flow(state.queue) for state in listed.queues):
         return listed  # the application's database may have no table for them
     try:
-        found = counts(broker, [state.queue for state in listed.queues], ["waiting"])
+        found = count_flows(broker, [state.queue for state in listed.queues], ["waiting"])
     except PostroomError as error:
         import logging  # --help does without
 
@@ -135,9 +136,9 @@ def with_flows(broker: Broker, listed: Listing) -> Listing:
     return listed
 
 
-def in_broker(
+def list_queues_in_broker(
     broker: Broker, queues: list[str], age: float = 0.0, starting: Collection[str] = (), everyone: bool = False
-) -> Listing:
+) -> QueueListing:
     """Returns the state of these queues, without outboxes and without the number of delayed events. For the queues in
     ``starting`` it also asks consumers that have not subscribed yet, because they may be unable to start. If such a
     queue has no consumer at all, that takes ``REPORT_TIMEOUT``."""
@@ -158,7 +159,7 @@ def in_broker(
     except BrokerError as error:
         silenced = str(error)
     states = [_listed(queue, answer, by_queue[queue]) for queue, answer in answers.items()]
-    return Listing([structs.replace(state, asked=state.queue in expected) for state in states], None, silenced)
+    return QueueListing([structs.replace(state, asked=state.queue in expected) for state in states], None, silenced)
 
 
 NOT_MADE: Final = Figures(0, None, None, 0, 0, None, paused=False)
@@ -188,3 +189,7 @@ def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
     left = round(limited.put_off * share)
     most = None if limited.most is None else min(limited.most, left + report.in_hand)
     return structs.replace(report, limited=structs.replace(limited, put_off=left, most=most))
+
+
+# Former names, until their last users have changed.
+in_broker = list_queues_in_broker

@@ -24,7 +24,7 @@ from postroom.errors import BrokerError
 log = logging.getLogger("postroom")
 
 DAY: Final = 86400
-ALL: Final = ""
+ALL_QUEUES: Final = ""
 """Stands for all queues together."""
 MAX_RELEASES: Final = 50
 """Releases of each queue."""
@@ -140,8 +140,8 @@ class MetricsReader:
             }
 
     def last_hour(self, queue: str) -> list[Interval]:
-        """Returns the numbers of a queue, or of ``ALL``, in 60 buckets of a minute, the oldest first. They are not
-        copies, so do not change them."""
+        """Returns the numbers of a queue, or of ``ALL_QUEUES``, in 60 buckets of a minute, the oldest first. They
+        are not copies, so do not change them."""
         with self._lock:
             return [step.get(queue, _NOTHING) for step in self._numbers.summary.minutes.latest()]
 
@@ -160,8 +160,8 @@ class MetricsReader:
         return dict(found)
 
     def releases(self, queue: str) -> list[Release]:
-        """Returns the releases that have run events of a queue, or of ``ALL``, in the last day, the oldest first. A
-        rollback is listed as a further release."""
+        """Returns the releases that have run events of a queue, or of ``ALL_QUEUES``, in the last day, the oldest
+        first. A rollback is listed as a further release."""
         with self._lock:
             known = self._numbers.summary.releases.get(queue, [])
             return [copy(each) for each in known if each.latest > time.time() - DAY]
@@ -214,7 +214,7 @@ class _Numbers:
         now = time.time()
         recent, today = record.at > now - 3600, published >= now // DAY * DAY
         for queue, counts in record.queues.items():
-            for key in (queue, ALL):
+            for key in (queue, ALL_QUEUES):
                 if recent:
                     self.minutes.at(record.at)[key].add(counts)
                 self.quarters.at(record.at)[key].add(counts)

@@ -10,15 +10,14 @@ from postroom.brokers.base import Broker, Figures
 from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError
-from postroom.operate.events import outbox
-from postroom.operate.events.outbox import Outbox
+from postroom.operate.events import OutboxState, read_outboxes
 
 from . import run_checks
-from .listing import ListedQueue, Listing, listing
+from .listing import ListedQueue, QueueListing, list_queues
 from .metrics import MetricsReader
 from .problems import ProblemFinder
 
-KIND: Final = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """The content type."""
 
 OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped")
@@ -27,14 +26,14 @@ Samples = Iterable[tuple[Mapping[str, str], float | None]]
 """Labels, and the value. None: it is unknown, so the sample is left out."""
 
 
-def read(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
+def prometheus_text(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
     """Returns all numbers. While the broker is away, only the problems, the outboxes and live connections. Raises
     PostroomError if no queue is known."""
-    outboxes = outbox.look()
+    outboxes = read_outboxes()
     try:
-        listed = listing(broker, [], outboxes, flows=True)
+        listed = list_queues(broker, [], outboxes, flows=True)
     except BrokerError:
-        listed = Listing([], None)
+        listed = QueueListing([], None)
     up = listed.delayed is not None or any(state.figures for state in listed.queues)
     parts = [_family("broker_up", "gauge", "1 if the broker answers, and 0 if not.", [({}, int(up))])]
     if up:
@@ -46,13 +45,13 @@ def read(broker: Broker, history: MetricsReader, finder: ProblemFinder) -> str:
     parts.append(problems(finder.find(listed if up else None)))
     parts += _in_outboxes(outboxes)
     if settings().live_secret is not None:
-        measures = run_checks.live([("127.0.0.1", settings().live_port)]).measures
+        measures = run_checks.check_live_servers([("127.0.0.1", settings().live_port)]).measures
         clients = [({"server": each.label.removesuffix(" clients")}, each.value) for each in measures]
         parts.append(_family("live_connections", "gauge", "Browsers connected to the live server.", clients))
     return "".join(parts)
 
 
-def _now(listed: Listing) -> Iterator[str]:
+def _now(listed: QueueListing) -> Iterator[str]:
     """Yields the gauges that come from the broker and the consumers."""
 
     def gauge(name: str, help: str, value: Callable[[ListedQueue, Figures], float | None]) -> str:
@@ -120,7 +119,7 @@ def _by_name(today: Mapping[str, Mapping[str, Outcomes]]) -> Iterator[str]:
     yield _family("named_consume_seconds_total", "counter", "The run time of consumed events, by name.", took)
 
 
-def _in_outboxes(outboxes: list[Outbox]) -> Iterator[str]:
+def _in_outboxes(outboxes: list[OutboxState]) -> Iterator[str]:
     known = [each for each in outboxes if not each.error]
     waiting = [
         ({"database": each.name, "queue": queue}, events)

@@ -17,19 +17,19 @@ from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.events.outbox import NOTHING, Outbox, by_queue, look
-from postroom.operate.queue_names import OVERDUE_NEXT, check, known, overdue
+from postroom.operate.events import NOTHING_WAITING, OutboxState, read_outboxes, waiting_by_queue
+from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue, known_queues, require_queue
 
 from .check_texts import describe
-from .listing import REPORT_TIMEOUT, ListedQueue, Listing, in_broker, with_flows
+from .listing import REPORT_TIMEOUT, ListedQueue, QueueListing, list_queues_in_broker, with_flows
 
-LATE = (30.0, 120.0)
+OUTBOX_BOUNDS = (30.0, 120.0)
 """Seconds in the outbox from which an event is a warning, and critical."""
 
 SAMPLE_AGE: Final = 10.0
 """Seconds for which the figures of queues without a worker may be old, so that RabbitMQ is not asked for each one."""
 
-WITHOUT_WORKER_NEXT: Final = "postroom help no-consumers"
+WITHOUT_WORKER_REMEDY: Final = "postroom help no-consumers"
 
 ALL_CONSUMERS = "all consumers"
 """The subject of the status that says that no consumer can be asked."""
@@ -63,20 +63,20 @@ class CheckResult(Struct):
         return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
 
 
-def read(broker: Broker, queues: list[str]) -> Listing:
+def read(broker: Broker, queues: list[str]) -> QueueListing:
     """Returns the state of these queues, or of all that have a worker or are abandoned. Raises BrokerError if the
     broker cannot be reached, and UnknownQueue."""
     for queue in queues:
-        check(broker, queue)
+        require_queue(broker, queue)
     broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
     assigned = registry.assignments()
     if queues or not assigned:
-        names = queues or known(broker)
-        return in_broker(broker, names, starting=names)
-    others = [name for name in known(broker) if name not in assigned and not is_stream(name)]
+        names = queues or known_queues(broker)
+        return list_queues_in_broker(broker, names, starting=names)
+    others = [name for name in known_queues(broker) if name not in assigned and not is_stream(name)]
     sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
     names = [*assigned, *(name for name, its in sampled.items() if is_abandoned(its))]
-    listed = in_broker(broker, names, starting=names)
+    listed = list_queues_in_broker(broker, names, starting=names)
     listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
     return listed
 
@@ -94,7 +94,7 @@ def level_without_worker(state: ListedQueue) -> Level:
     return Level.WARNING if state.figures is None or state.figures.oldest is None else Level.CRITICAL
 
 
-def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bounds_of: BoundsOf) -> CheckResult:
+def of_queues(what: str, broker: Broker, queues: list[str], listed: QueueListing, bounds_of: BoundsOf) -> CheckResult:
     """Checks what ``read`` has returned for ``queues``. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
     BrokerError."""
     outcome, assigned = CheckResult([], []), registry.assignments()
@@ -104,14 +104,16 @@ def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bou
             if listed.silenced and status.state is CheckState.NO_ANSWER:
                 status = Problem(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
             if status.state is CheckState.NO_CONSUMERS and not queues and assigned and state.queue not in assigned:
-                status = structs.replace(status, level=level_without_worker(state), remedy=WITHOUT_WORKER_NEXT)
+                status = structs.replace(status, level=level_without_worker(state), remedy=WITHOUT_WORKER_REMEDY)
             outcome.statuses.append(status)
         if state.figures is not None:
             outcome.measures += _measures(what, state, state.figures, bounds)
     missing = {state.queue for state in listed.queues if state.figures is None}
     for queue, count in broker.without_queue().items():
         if queue not in missing and (not queues or queue in queues):
-            outcome.statuses.append(Problem(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+            outcome.statuses.append(
+                Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY)
+            )
     if not outcome.statuses:
         nothing = "none is declared and the broker has none"
         outcome.statuses.append(
@@ -180,16 +182,16 @@ def declared_bounds(queue: str) -> Bounds:
     return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
 
 
-def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
+def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
     """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
-    is like ``LATE``. Raises PostroomError if there is no outbox."""
+    is like ``OUTBOX_BOUNDS``. Raises PostroomError if there is no outbox."""
     places = sources()
     if not places:
         raise PostroomError(
             "this application has no outbox: outside Django, the setting outbox must name a function that opens a "
             "connection to the database"
         )
-    outboxes = look(places)
+    outboxes = read_outboxes(places)
     statuses = [status for each in outboxes for status in _in_outbox(each, queues, late)]
     waiting = sum(waits.depth for each in outboxes for waits in each.waiting.values())
     measures = list(_outbox_measures(outboxes, queues, late))
@@ -197,7 +199,7 @@ def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
     return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
 
 
-def live(places: list[tuple[str, int]]) -> CheckResult:
+def check_live_servers(places: list[tuple[str, int]]) -> CheckResult:
     """Checks that the live servers at these hosts and ports answer, and are connected to the broker."""
     outcome = CheckResult([], [])
     clients = 0
@@ -225,7 +227,7 @@ def live(places: list[tuple[str, int]]) -> CheckResult:
     return outcome
 
 
-def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Problem]:
+def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]) -> Iterator[Problem]:
     about = f"outbox of {outbox.name}"
     if outbox.error:
         level, state = (
@@ -254,13 +256,13 @@ def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> 
             yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
 
 
-def _outbox_measures(outboxes: list[Outbox], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
+def _outbox_measures(outboxes: list[OutboxState], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
     known = [each for each in outboxes if not each.error]
     if known:
         # Also of queues with no waiting event, so that graphs have no holes.
-        waits = by_queue(known)
+        waits = waiting_by_queue(known)
         for name in queues or sorted({queue.name for queue in registry.queues()} | set(waits)):
-            waiting = waits.get(name, NOTHING)
+            waiting = waits.get(name, NOTHING_WAITING)
             yield Measure(f"{name} depth", waiting.depth)
             yield Measure(f"{name} lag", waiting.age, "s", late)
     for each in known:

@@ -13,7 +13,7 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, did_you_mean
 
 
-def planned(broker: Broker) -> list[PlannedSchedule]:
+def list_schedules(broker: Broker) -> list[PlannedSchedule]:
     """All schedules of the application. Raises BrokerError, and PostroomError if the database cannot be read."""
     now = datetime.now(UTC)
     plans = []
@@ -25,7 +25,7 @@ def planned(broker: Broker) -> list[PlannedSchedule]:
     return plans + [plan for each in current().extensions.select(Extension.schedules) for plan in each.schedules()]
 
 
-def publish_now(name: str, stored_only: bool = False) -> str:
+def run_schedule_now(name: str, stored_only: bool = False) -> str:
     """Publishes an extra event of a schedule now, and returns its id. ``name``: that of the queue, or of a schedule
     in the database, which ``stored_only`` asks for if both have this name. Raises PostroomError if there is none."""
     periodic = [queue for queue, assignment in registry.assignments().items() if assignment.schedule is not None]

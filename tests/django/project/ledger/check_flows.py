@@ -22,7 +22,7 @@ from postroom.extensions.flows.messages import Notification
 from postroom.extensions.results.results import Results, results
 from postroom.extensions.results.states import FlowState, StepState
 from postroom.operate.events import flows
-from postroom.operate.events.flow_details import look
+from postroom.operate.events.flow_details import inspect_flow
 from postroom.testing import faults
 from postroom.testing.room import Room
 
@@ -118,10 +118,10 @@ def test_flows_are_listed_from_this_database() -> None:
     its.add("order-1", "pay", 0, StepState.DONE, "ledger:pay 1", b'"paid"')
     its.add("order-1", "pack", 0, StepState.STARTED, "ledger:pack 1", b"3")
     its.add("order-1", "pack", 2, StepState.DONE, "", b"1")
-    assert flows.counts(broker(), ["orders"]) == {"orders": {"sleeping": 1}}
-    (flow,) = flows.latest(broker(), "orders", 10)
-    assert flow == flows.find(broker(), "orders", "order")
-    its = look(broker(), "orders", "order-1")
+    assert flows.count_flows(broker(), ["orders"]) == {"orders": {"sleeping": 1}}
+    (flow,) = flows.flows_by_state(broker(), "orders", 10)
+    assert flow == flows.find_flow(broker(), "orders", "order")
+    its = inspect_flow(broker(), "orders", "order-1")
     assert its is not None
     told = [(step.name, step.state, step.result, step.done, step.items) for step in its.steps]
     assert told == [("pay", "done", '"paid"', None, None), ("pack", "begun", "", 1, 3)]

@@ -22,7 +22,7 @@ from postroom.brokers.stream import Entry
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
-from postroom.operate.health.listing import ListedQueue, Listing
+from postroom.operate.health.listing import ListedQueue, QueueListing
 from postroom.operate.health.problems import ProblemFinder
 from postroom.operate.health.problems.queues import failing_often
 from testbed.waiting import PATIENCE
@@ -42,7 +42,7 @@ def found(broker: Broker, *queues: str, **report: Any) -> list[Problem]:
     """Returns the problems of queues whose consumer reports this."""
     figures = msgspec.structs.replace(broker.figures("q"), consumers=1)
     states = [ListedQueue(it, figures, reports=[told(queue=it, **report)], asked=True) for it in queues or ["q"]]
-    return ProblemFinder(broker).of_queues(Listing(states, 0))
+    return ProblemFinder(broker).of_queues(QueueListing(states, 0))
 
 
 def append(broker: Broker, stream: str, record: object) -> None:
@@ -51,7 +51,7 @@ def append(broker: Broker, stream: str, record: object) -> None:
 
 def test_an_old_pause_says_who_and_why(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     broker.pause("q")
-    audit.record(broker, audit.Actor("ada", "command"), "pause", "q", "paused q", "migration")
+    audit.record_change(broker, audit.Actor("ada", "command"), "pause", "q", "paused q", "migration")
     (short,) = found(broker)
     assert (short.state, short.alerts) == (CheckState.PAUSED, False)
     now = time.time()
@@ -137,6 +137,6 @@ def test_a_queue_without_a_worker_is_a_problem_only_if_it_is_abandoned(
 ) -> None:
     assign_queue("q")(lambda _: None)
     figures = Figures(ready=4, in_hand=0, delayed=0, dead=3, consumers=0, oldest=60.0, paused=False)
-    listed = Listing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
+    listed = QueueListing([ListedQueue("other", msgspec.structs.replace(figures, **changes))], 0)
     states = [each.state for each in ProblemFinder(broker).of_queues(listed)]
     assert states == ([CheckState.NO_CONSUMERS] if is_problem else [])

@@ -30,12 +30,13 @@ def test_flows_that_wait_far_longer_than_usual(local: Project, monkeypatch: pyte
     consumer, queues = local.start("process_queue", "--all"), ["orders", "orders.signals"]
     with closing(connect(local.broker)) as broker:
         try:
-            eventually(lambda: len(flows.latest(broker, "orders", 20, ["waiting"])) == 14, consumer)
-            paid = flows.latest(broker, "orders", 10, ["waiting"])
+            eventually(lambda: len(flows.flows_by_state(broker, "orders", 20, ["waiting"])) == 14, consumer)
+            paid = flows.flows_by_state(broker, "orders", 10, ["waiting"])
             local.ok("publish", "payments", stdin="".join(f'"{flow.id}"\n' for flow in paid))
             eventually(
                 lambda: (
-                    flows.counts(broker, ["orders"], ["done", "waiting"]) == {"orders": {"done": 9, "waiting": 5}}
+                    flows.count_flows(broker, ["orders"], ["done", "waiting"])
+                    == {"orders": {"done": 9, "waiting": 5}}
                 ),
                 consumer,
             )

@@ -189,7 +189,7 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     assert not postroom.published("stocktaking")
     assert "An extra event is published" in root.post(address, follow=True).content.decode()
     assert len(postroom.published("stocktaking")) == 1
-    assert [(each.who, each.action) for each in audit.entries(broker(), 9)] == [("grace", "run")]
+    assert [(each.who, each.action) for each in audit.audit_entries(broker(), 9)] == [("grace", "run")]
 
 
 def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: Any, recorded: Any) -> None:
@@ -221,7 +221,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     staff: Client, recorded: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
-    monkeypatch.setattr("postroom.django.dashboard.schedules.planned", lambda _: [plan])
+    monkeypatch.setattr("postroom.django.dashboard.schedules.list_schedules", lambda _: [plan])
     recorded(Attempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
     assert "not known" in text(staff, "/queues/schedules/")
     recorded(Attempt("celery.celery", "task", time.time(), 2.0, "buried", parent_queue=plan.queue, parent_id="tick"))
@@ -233,7 +233,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
 def test_a_pause_is_recorded_with_its_reason(root: Client) -> None:
     broker().declare("orders")
     root.post("/queues/queue/orders/", {"pause": "", "reason": "the bank is down"})
-    pause = audit.pauses(broker(), ["orders"])["orders"]
+    pause = audit.latest_pauses(broker(), ["orders"])["orders"]
     assert (pause.who, pause.via, pause.reason) == ("grace", "dashboard", "the bank is down")
 
 

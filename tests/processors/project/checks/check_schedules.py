@@ -19,7 +19,7 @@ from postroom.core.runtime.runtime import broker
 from postroom.django.checks import check_declarations
 from postroom.django.schedules.models import Schedule
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
-from postroom.operate.health.doctor import of_extensions
+from postroom.operate.health.doctor import diagnose_extensions
 from postroom.operate.health.problems import schedules
 
 reports = Queue("scheduled-reports", dict[str, int])
@@ -298,7 +298,7 @@ def test_the_admin_takes_pasted_expressions_and_warns_of_doubtful_ones(postroom:
     assert "Thursdays" in added("7d")
     assert "runs every hour" in added("0 7 * * * *")
     assert Schedule.objects.count() == 5
-    about = [each.about for each in of_extensions(broker())]
+    about = [each.about for each in diagnose_extensions(broker())]
     assert about == ["schedule 0 7 * * * *", "schedule 7d"]
 
 

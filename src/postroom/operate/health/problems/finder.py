@@ -14,10 +14,10 @@ from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
-from postroom.operate.events import audit
+from postroom.operate.events import AuditEntry, latest_pauses
 from postroom.operate.health import run_checks
-from postroom.operate.health.listing import ListedQueue, Listing, in_broker
-from postroom.operate.queue_names import OVERDUE_NEXT, overdue
+from postroom.operate.health.listing import ListedQueue, QueueListing, list_queues_in_broker
+from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue
 
 from . import flows, queues, schedules
 from .letters import Letters
@@ -56,7 +56,7 @@ class ProblemFinder:
         self._without_queue = _Cached[dict[str, int]](age)
         self._surroundings = _Cached[list[Problem]](age)
 
-    def find(self, listed: Listing | None = None) -> list[Problem]:
+    def find(self, listed: QueueListing | None = None) -> list[Problem]:
         """Returns all problems, the worst first. A source that cannot be read is a problem too, so this raises no
         PostroomError. Pass ``listed`` if you have just read the state of all queues."""
         found: list[Problem] = []
@@ -66,11 +66,13 @@ class ProblemFinder:
             found += self.of_queues(listed)
             for queue, count in self._without_queue.get(self._broker.without_queue).items():
                 if not any(each.queue == queue and each.state is CheckState.NO_QUEUE for each in found):
-                    found.append(Problem(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+                    found.append(
+                        Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY)
+                    )
         except PostroomError as error:
             found.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", str(error), "postroom doctor"))
         with _reading("outbox", found):
-            statuses = run_checks.outbox([], run_checks.LATE).statuses if sources() else []
+            statuses = run_checks.check_outbox([], run_checks.OUTBOX_BOUNDS).statuses if sources() else []
             found += [each for each in statuses if each.level]
         with _reading("surroundings", found):
             reports = [report for state in listed.queues for report in state.reports] if listed else []
@@ -79,7 +81,7 @@ class ProblemFinder:
             found = [each for each in found if each.state not in WITHOUT_WRITES]
         return sorted(found, key=lambda each: (-SEVERITY.index(each.level), -each.count, each.key))
 
-    def of_queues(self, listed: Listing) -> list[Problem]:
+    def of_queues(self, listed: QueueListing) -> list[Problem]:
         """Returns only the problems of the queues and their consumers, unsorted. Raises BrokerError."""
         states = self._complete(listed)
         found: list[Problem] = []
@@ -92,9 +94,9 @@ class ProblemFinder:
             found += schedules.late_or_broken(self._schedules.get(lambda: schedules.read(self._broker)), states)
         with _reading("flows", found):
             found += self._flows.get(lambda: flows.waiting_too_long(self._broker, list(states)))
-        pauses: dict[str, audit.Entry] = {}
+        pauses: dict[str, AuditEntry] = {}
         with _reading("audit log", found):
-            pauses = audit.pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
+            pauses = latest_pauses(self._broker, [name for name, state in states.items() if _is_paused(state)])
         for state in states.values():
             found += self._of_queue(state, bool(listed.silenced), pauses.get(state.queue), found)
         for state in listed.queues:
@@ -119,7 +121,7 @@ class ProblemFinder:
             gaps.append(f"{what} were not checked, because RabbitMQ lists them only through its management API{why}")
         return "; ".join(gaps)
 
-    def _complete(self, listed: Listing) -> dict[str, ListedQueue]:
+    def _complete(self, listed: QueueListing) -> dict[str, ListedQueue]:
         """Returns the queues to check. If one has no consumer, it asks those that cannot start, which say why."""
         assigned = registry.assignments()
         states = {
@@ -130,12 +132,12 @@ class ProblemFinder:
         idle = [state for state in states.values() if not (state.asked or state.error or _is_paused(state))]
         unasked = [state.queue for state in idle if state.queue in assigned]
         if unasked and not listed.silenced:
-            asked = in_broker(self._broker, unasked, starting=unasked).queues
+            asked = list_queues_in_broker(self._broker, unasked, starting=unasked).queues
             states |= {state.queue: state for state in asked if state.reports}
         return states
 
     def _of_queue(
-        self, state: ListedQueue, silenced: bool, pause: audit.Entry | None, others: Sequence[Problem]
+        self, state: ListedQueue, silenced: bool, pause: AuditEntry | None, others: Sequence[Problem]
     ) -> list[Problem]:
         """Returns a queue's problems with their causes, except what ``others`` already say."""
         queue, minutes, found = state.queue, self._past.minutes(state.queue), []

@@ -22,9 +22,9 @@ from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
 from postroom.core.history.attempt import values_of
 from postroom.core.queues import registry
-from postroom.operate.events.audit import Entry
+from postroom.operate.events import AuditEntry
 from postroom.operate.health.listing import ListedQueue
-from postroom.operate.health.run_checks import WITHOUT_WORKER_NEXT, is_abandoned, judged, level_without_worker
+from postroom.operate.health.run_checks import WITHOUT_WORKER_REMEDY, is_abandoned, judged, level_without_worker
 
 KEY_SAMPLE: Final = 200
 """The number of ready events whose keys are counted."""
@@ -60,7 +60,7 @@ def without_worker(state: ListedQueue) -> Iterator[Problem]:
     for problem in of_checks(state, Bounds(), silenced=False):
         if problem.state is CheckState.NO_CONSUMERS:
             what = f"{problem.what}, and this application has no worker for it in a module that consumers import"
-            yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_NEXT)
+            yield structs.replace(problem, level=level_without_worker(state), what=what, remedy=WITHOUT_WORKER_REMEDY)
 
 
 def failing_often(state: ListedQueue) -> Iterator[Problem]:
@@ -75,7 +75,7 @@ def failing_often(state: ListedQueue) -> Iterator[Problem]:
         yield with_errors(structs.replace(problem, quiet=recent.quiet), recent.errors)
 
 
-def with_pause(problem: Problem, state: ListedQueue, pause: Entry | None) -> Problem:
+def with_pause(problem: Problem, state: ListedQueue, pause: AuditEntry | None) -> Problem:
     """Adds who has paused the queue and why, and turns the problem into an old pause if it is one."""
     assert state.figures is not None
     age = None if pause is None else time.time() - pause.at

@@ -20,7 +20,7 @@ from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, OutboxError
 from postroom.live import heartbeat
 from postroom.live.send import EVENTS, TO
-from postroom.operate.events.outbox import READ_TIMEOUT
+from postroom.operate.events import DATABASE_TIMEOUT
 
 LIVE_SILENCE: Final = 3 * heartbeat.INTERVAL
 """Seconds without a heartbeat, after which the live servers count as down."""
@@ -59,7 +59,7 @@ def _distinct(hazards: Iterable[Problem]) -> list[Problem]:
 
 def _of_databases() -> Iterator[Problem]:
     """Yields the open transactions in those databases of the application that are not the broker."""
-    deadline = time.monotonic() + READ_TIMEOUT
+    deadline = time.monotonic() + DATABASE_TIMEOUT
     for answer in [in_background(partial(_open_transactions, source)) for source in sources() if source.used]:
         with suppress(OutboxError, TimeoutError):
             yield from answer.result(max(0.0, deadline - time.monotonic()))
