@@ -152,7 +152,7 @@ def _steps(broker: Broker, flow: Flow) -> list[FlowStep]:
         if row.state == StepState.DONE and row.step.startswith("wait_for "):
             whole = row if len(row.body) < PREVIEW_LENGTH else stored.one(flow.id, row.step)
             if whole is None or (taken := taken_in(whole)) is None:
-                continue  # an earlier version has not stored which notification it was
+                continue  # release ad953c2 has not stored which notification it was
             used.append((taken.name, taken.item))
             notification = stored.one(flow.id, NOTIFIED + taken.name, taken.item)
             ended = max(row.at, notification.at if notification else 0.0)
@@ -175,7 +175,7 @@ def _steps(broker: Broker, flow: Flow) -> list[FlowStep]:
                 shown = f"notification {name.removeprefix(NOTIFIED)}" + (f", {number} times" if number > 1 else "")
                 value = _beginning(stored.one(flow.id, name, first))
                 found.append(FlowStep(shown, "done", latest, result=value, checkpoint=False))
-        elif record.is_current(name):  # an earlier version has deleted the checkpoint of a failed step
+        elif record.is_current(name):  # release ad953c2 has deleted the checkpoint of a failed step
             found.append(
                 FlowStep(name, "failed" if flow.state == "dead" else "begun", latest, number, checkpoint=False)
             )

@@ -58,7 +58,8 @@ RESIGN_TIMEOUT: Final = 1.0
 class Record(Struct):
     """An entry of the stream. ``at`` is in seconds since the epoch. ``leader`` is empty if the author has stopped.
 
-    Older versions read ``number``, ``at`` and ``incidents``. They send no alerts while records are being added."""
+    Releases 9828227 and ad953c2 read ``number``, ``at`` and ``incidents``. They send no alerts while records are
+    being added."""
 
     number: int
     at: float
