@@ -14,14 +14,22 @@ from typing import Any
 from msgspec import structs
 
 from postroom.base.formatting import counted, span
-from postroom.base.policy.checks import Bounds, CheckState, Level
+from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
+from postroom.base.problem import Problem
 from postroom.base.text.printable import safe, show
+from postroom.core.queues import registry
 from postroom.core.runtime.runtime import connect, settings
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.health import run_checks
-from postroom.operate.health.problems import Problem, ProblemFinder, not_checked, of_policies
-from postroom.operate.health.run_checks import CheckResult, Measure, Status, worst_first
-from postroom.operate.import_application import load
+from postroom.operate import load_application
+from postroom.operate.health import (
+    OUTBOX_BOUNDS,
+    CheckResult,
+    Measure,
+    check_live_servers,
+    check_outbox,
+    check_queues,
+    declared_bounds,
+)
 
 from .app_and_broker import broker_for, settings_for
 from .errors import UsageError
@@ -29,24 +37,6 @@ from .input import add_seconds, address
 from .verbs import typed
 
 MAX_AGE = 600.0
-
-FURTHER = {
-    "queues": {
-        CheckState.OLD_PAUSE,
-        CheckState.SLOW,
-        CheckState.SCHEDULE_LATE,
-        CheckState.SCHEDULE_BROKEN,
-        CheckState.FLOWS_WAITING,
-    },
-    "worker": {
-        CheckState.OLD_PAUSE,
-        CheckState.SCHEDULE_BROKEN,
-        CheckState.OFTEN_FAILING,
-        CheckState.MEMORY_GROWS,
-        CheckState.CUT_OFF,
-    },
-}
-"""The states that a check takes from the list of problems, beyond those that it finds itself."""
 
 
 def add_arguments(parser: Any) -> None:
@@ -85,7 +75,7 @@ def add_arguments(parser: Any) -> None:
         default=Bounds().dead,
         help="WARNING if there are more dead letters than this",
     )
-    warning, critical = run_checks.LATE
+    warning, critical = OUTBOX_BOUNDS
     add_seconds(parser, "--warning", warning, "only for outbox: WARNING if an event has waited longer")
     add_seconds(parser, "--critical", critical, "only for outbox: CRITICAL if an event has waited longer")
     parser.add_argument("--cron", metavar="FILE", help="also write the result into a file, for a passive check")
@@ -108,7 +98,7 @@ def run(args: Any) -> int:
             _write(Path(args.cron), outcome.level, head)
         except OSError as error:
             why = f"the state cannot be written to {args.cron}: {error}"
-            outcome = CheckResult([Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
+            outcome = CheckResult([Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "all queues", why)], [])
             head, *details = _lines(args.what, outcome)
     show("\n".join([head, *details]))
     return outcome.level
@@ -124,13 +114,19 @@ def _outcome(args: Any) -> CheckResult:
             why, level, state = forbidden, Level.UNKNOWN, CheckState.CANNOT_CHECK
     except PostroomError as error:
         why, level, state = str(error), Level.UNKNOWN, CheckState.CANNOT_CHECK
-    about = args.what if args.what in own else run_checks.all_of(args.names)
-    return CheckResult([Status(level, state, about, why, "postroom doctor")], [])
+    about = args.what if args.what in own else _subject(args.names)
+    return CheckResult([Problem(level, state, about, why, "postroom doctor")], [])
+
+
+def _subject(queues: list[str]) -> str:
+    """Returns the subject for a status that concerns these queues, or all queues."""
+    names = queues or [queue.name for queue in registry.queues()]
+    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
 
 
 def _of_queues(args: Any) -> CheckResult:
     def bounds(queue: str) -> Bounds:
-        declared = run_checks.declared_bounds(queue)
+        declared = declared_bounds(queue)
         return structs.replace(
             declared,
             burst=args.burst or declared.burst,
@@ -140,37 +136,7 @@ def _of_queues(args: Any) -> CheckResult:
             dead=args.dead,
         )
 
-    broker = broker_for(args)
-    finder, listed = ProblemFinder(broker, bounds), run_checks.read(broker, args.names)
-    if args.what == "problems":
-        found = [*finder.of_queues(listed), *of_policies(broker)] if args.names else finder.find(listed)
-        found = [each for each in found if not args.names or each.queue in ("", *args.names)]
-        gaps = not_checked(broker, all_queues=not args.names)
-        fine = "; ".join(filter(None, (f"no problems in {counted(len(listed.queues), 'queue')}", gaps)))
-        return CheckResult([_status(each) for each in found], [Measure("problems", len(found))], fine)
-    outcome = run_checks.of_queues(args.what, broker, args.names, listed, bounds)
-    if args.what in FURTHER:
-        found = [each for each in finder.of_queues(listed) if not args.names or each.queue in ("", *args.names)]
-        outcome.statuses = _with_problems(outcome.statuses, found, FURTHER[args.what])
-    return outcome
-
-
-def _with_problems(statuses: list[Status], found: list[Problem], further: set[CheckState]) -> list[Status]:
-    """Gives a check's statuses the causes that the list of problems knows, and adds the ``further`` states."""
-    sentences = {(each.subject, each.state): each.sentence() for each in found}
-    added = [_status(each) for each in found if each.state in further]
-    replaced = {(each.queue, CheckState.PAUSED) for each in added if each.state is CheckState.OLD_PAUSE}
-    kept = []
-    for each in statuses:
-        if (each.queue, each.state) not in replaced and (each.level or all(it.queue != each.queue for it in added)):
-            cause = sentences.get((each.queue, each.state), "").removeprefix(each.what).lstrip(",;: ")
-            kept.append(structs.replace(each, cause=cause))
-    return [*kept, *added]
-
-
-def _status(problem: Problem) -> Status:
-    """Leaves out the values from payloads, because a monitoring system passes the text on."""
-    return Status(problem.level, problem.state, problem.subject, problem.sentence(), problem.next)
+    return check_queues(broker_for(args), args.what, args.names, bounds)
 
 
 def _of_outbox(args: Any) -> CheckResult:
@@ -178,8 +144,8 @@ def _of_outbox(args: Any) -> CheckResult:
         raise UsageError("--warning must not be above --critical")
     current = settings_for(args)
     if current.app is not None:
-        load(current.app)
-    return run_checks.outbox(args.names, (args.warning, args.critical))
+        load_application(current.app)
+    return check_outbox(args.names, (args.warning, args.critical))
 
 
 def _of_live_servers(args: Any) -> CheckResult:
@@ -189,11 +155,11 @@ def _of_live_servers(args: Any) -> CheckResult:
         raise UsageError(f"which live server? {error}") from None
     current = settings_for(args)
     if current.app is not None and not places:
-        load(current.app)
+        load_application(current.app)
         if settings().live_secret is None:
             what = "not used, as there is no setting live_secret"
-            return CheckResult([Status(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
-    return run_checks.live(places or [("127.0.0.1", settings().live_port)])
+            return CheckResult([Problem(Level.OK, CheckState.FINE, "live events", what)], [], "not used")
+    return check_live_servers(places or [("127.0.0.1", settings().live_port)])
 
 
 def _forbidden_file() -> str | None:
@@ -216,8 +182,8 @@ def _forbidden_file() -> str | None:
 
 
 def _lines(what: str, outcome: CheckResult) -> list[str]:
-    statuses = worst_first(outcome.statuses)
-    text = outcome.fine or counted(len({status.queue for status in statuses}), "queue")
+    statuses = sorted(outcome.statuses, key=lambda status: -SEVERITY.index(status.level))
+    text = outcome.fine or counted(len({status.subject for status in statuses}), "queue")
     if bad := [status for status in statuses if status.level]:
         others = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
         text = f"{_sentence(bad[0])}{others}"
@@ -226,15 +192,16 @@ def _lines(what: str, outcome: CheckResult) -> list[str]:
     details = []
     for status in statuses:
         details.append(f"{status.level.name}: {_sentence(status)}")
-        if status.cause:
-            details.append(f"  {_one_line(status.cause)}")
+        if cause := outcome.causes.get(status):
+            details.append(f"  {_one_line(cause)}")
     return [f"{head} | {perfdata}" if perfdata else head, *details]
 
 
-def _sentence(status: Status) -> str:
-    text = f"{status.queue}: {status.what} [{status.state.value}]"
-    if status.next:
-        text += f"; next: {typed(status.next)}"
+def _sentence(status: Problem) -> str:
+    """Describes a status without the values from payloads, because a monitoring system passes the text on."""
+    text = f"{status.subject}: {status.sentence()} [{status.state.value}]"
+    if status.remedy:
+        text += f"; next: {typed(status.remedy)}"
     return _one_line(text)
 
 
@@ -274,7 +241,7 @@ def _read(path: Path, what: str, most: float) -> tuple[int, str]:
 
 
 def _old(what: str, why: str) -> tuple[int, str]:
-    status = Status(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
+    status = Problem(Level.UNKNOWN, CheckState.OLD_FILE, "all queues", why, f"postroom check {what}")
     return Level.UNKNOWN.value, f"POSTROOM {what.upper()} UNKNOWN - {_sentence(status)}"
 
 

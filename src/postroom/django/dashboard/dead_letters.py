@@ -13,19 +13,22 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
-from postroom.operate.events import dead
+from postroom.operate.events import LetterGroup, choose_dead_letters, group_dead_letters
 
 PAGE_TIMEOUT: Final = 0.2
 """Seconds that a page waits until the dead letters are read."""
 COOLDOWN_FACTOR: Final = 10
 """A queue's dead letters are not read again for this multiple of the time that reading them took."""
 
+Progress = Callable[[int], None]
+"""Is called with the number of dead letters that are read so far."""
+
 
 class Reading:
     """Reads the dead letters of some queues in the background. ``numbers``: how many each queue has. ``ended``: when
     reading ended, by ``time.monotonic``; infinite until then. ``problem``: why it ended early."""
 
-    def __init__(self, numbers: Mapping[str, int], read: Callable[[dead.Progress], object]) -> None:
+    def __init__(self, numbers: Mapping[str, int], read: Callable[[Progress], object]) -> None:
         self.ended = inf
         self.problem = ""
         self._total = sum(numbers.values())
@@ -57,7 +60,7 @@ class _Cached(Struct, frozen=True):
     """The cached dead letters of a queue. ``number``: how many. ``until``: when they may be read again."""
 
     number: int = 0
-    groups: list[dead.Group] = []
+    groups: list[LetterGroup] = []
     until: float = 0.0
 
 
@@ -70,7 +73,7 @@ class DeadLetters:
         self._lock = threading.Lock()
         self._known: defaultdict[str, _Cached] = defaultdict(_Cached)
 
-    def groups(self, numbers: Mapping[str, int]) -> list[dead.Group]:
+    def groups(self, numbers: Mapping[str, int]) -> list[LetterGroup]:
         """Returns the cached groups of these queues, the latest first. Reads the letters of a queue only if their
         number has changed. ``numbers``: how many each has."""
         with self._lock:
@@ -92,7 +95,7 @@ class DeadLetters:
         with self._lock:
             self._known.pop(queue, None)
 
-    def _read(self, numbers: Mapping[str, int], progress: dead.Progress) -> None:
+    def _read(self, numbers: Mapping[str, int], progress: Progress) -> None:
         before = 0
         for queue, number in numbers.items():
             began, known = time.monotonic(), self._known[queue]
@@ -100,7 +103,7 @@ class DeadLetters:
             def note(number: int, before: int = before) -> None:
                 progress(before + number)
 
-            groups = dead.groups(self._broker, [queue], dead.everything, note)
+            groups = group_dead_letters(self._broker, [queue], choose_dead_letters(), note)
             ended = time.monotonic()
             with self._lock:
                 if self._known[queue] is known:  # otherwise somebody has changed them meanwhile

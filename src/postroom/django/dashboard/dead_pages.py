@@ -11,11 +11,14 @@ from django.urls import reverse
 from postroom.base.formatting import counted, named
 from postroom.base.system.threads import in_background
 from postroom.base.text.printable import safe
-from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
 from postroom.errors import PostroomError
-from postroom.operate.events import dead
+from postroom.operate.events import (
+    LetterGroup,
+    choose_dead_letters,
+    drop_dead_letters,
+    replace_dead_letter,
+    requeue_dead_letters,
+)
 
 from .events import preview, whole_letter
 from .page import answer, may_see_payloads, page, record, shown
@@ -50,11 +53,11 @@ def dead_letters(request: HttpRequest) -> HttpResponse:
     return answer(request, "dead", "Dead letters", context)
 
 
-def _group_row(group: dead.Group, payloads: bool) -> tuple[dead.Group, str, str]:
+def _group_row(group: LetterGroup, payloads: bool) -> tuple[LetterGroup, str, str]:
     return group, _reason(group, payloads), preview(group.died[-1][2]) if payloads else ""
 
 
-def _reason(group: dead.Group, payloads: bool) -> str:
+def _reason(group: LetterGroup, payloads: bool) -> str:
     return named(group.latest.name, shown(group.latest.reason, payloads))
 
 
@@ -109,38 +112,36 @@ def _replace(request: HttpRequest, queue: str, event: str, payload: str) -> None
     letter = broker.dead_letter(queue, event)
     if letter is None:
         raise PostroomError(GONE)
-    new = dead.replace(broker, queue, letter, payload)
+    new = replace_dead_letter(broker, queue, letter, payload)
     watch().forget(queue)
     record(request, "requeue", queue, f"requeued dead letter {safe(event)} of {queue} with another payload, as {new}")
 
 
 def _requeue_or_drop(request: HttpRequest, queue: str, error: str) -> HttpResponse:
     """Requeues or drops the selected letters, or all with this error that the page has counted."""
-    action = SweepAction.DROP if "drop" in request.POST else SweepAction.REQUEUE
-    ids = set(request.POST.getlist("id"))
-    everything = request.POST.get(action.value) == "all"
-    same = dead.with_same_error(error)
+    if "drop" in request.POST:
+        action, done, move = "drop", "dropped", drop_dead_letters
+    else:
+        action, done, move = "requeue", "requeued", requeue_dead_letters
     try:
         until = float(request.POST.get("until", "inf"))
     except ValueError:
         raise PostroomError("the form is damaged, so nothing was changed: open the page again") from None
-
-    def chooser(message: Message) -> bool:
-        is_counted = (h.moment(message.headers, h.DIED) or 0.0) <= until
-        return (is_counted if everything else message.id in ids) and same(message)
-
+    if request.POST.get(action) == "all":
+        chooser = choose_dead_letters(group=error, until=until)
+    else:
+        chooser = choose_dead_letters(group=error, ids=request.POST.getlist("id"))
     watched = watch()
-    done = "requeued" if action is SweepAction.REQUEUE else "dropped"
 
     def sweep() -> int:
         try:
-            moved = dead.move(watched.broker, [queue], chooser, action, lambda _: None)
+            moved = move(watched.broker, [queue], chooser)
         except PostroomError as error:  # perhaps nobody waits for the answer any more
             log.warning("dashboard: not all dead letters of %s are %s: %s", queue, done, error)
             raise
         finally:
             watched.forget(queue)
-        record(request, action.value, queue, f"{done} {counted(moved, 'dead letter')} of {queue}")
+        record(request, action, queue, f"{done} {counted(moved, 'dead letter')} of {queue}")
         return moved
 
     try:

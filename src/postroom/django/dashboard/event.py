@@ -10,10 +10,14 @@ from django.urls import reverse
 from postroom.base.formatting import moment
 from postroom.base.text.printable import safe_lines
 from postroom.base.wire import headers as h
-from postroom.core.history.attempt import RecordedAttempt
-from postroom.operate.events import actions, dead
-from postroom.operate.events.search import Query
-from postroom.operate.events.story import story
+from postroom.operate.events import (
+    SEARCH_ACTIONS,
+    EventStory,
+    SearchQuery,
+    action_applies,
+    error_group_id,
+    event_story,
+)
 
 from .events import error_text, hit_rows, whole_payload
 from .page import answer, may_see_payloads, page
@@ -25,24 +29,24 @@ TIMEOUT: Final = 0.35
 
 @page()
 def event(request: HttpRequest, queue: str) -> HttpResponse:
-    its = story(watch().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
+    its = event_story(watch().broker, queue, request.GET.get("id", "").strip(), TIMEOUT)
     readable = cache(partial(may_see_payloads, request.user))
     now, payloads = its.now, readable(queue)
     context: dict[str, Any] = {
         "story": its,
         "now": now,
-        "attempts": [_attempt(each, payloads) for each in its.attempts],
+        "attempts": _attempt_rows(its, payloads),
         "children": hit_rows(its.children.hits, readable) if its.children else [],
         "more_children": its.children and (its.children.more or its.children.counts.total() > len(its.children.hits)),
     }
     if now is not None:
         which = urlencode({"queue": queue, "id": its.id})
         context["error"] = error_text(now.error, payloads)
-        context["group"] = now.state == "dead" and dead.error_of(now.error, now.name)
+        context["group"] = now.state == "dead" and error_group_id(now.error, now.name)
         context["actions"] = [
             (name, f"{reverse('postroom:action', args=[name])}?{which}")
-            for name in actions.ACTIONS
-            if actions.applies(name, now, Query(event=its.id))
+            for name in SEARCH_ACTIONS
+            if action_applies(name, now, SearchQuery(event=its.id))
         ]
         if payloads:
             context["payload"] = its.body and whole_payload(its.body)
@@ -54,10 +58,13 @@ def event(request: HttpRequest, queue: str) -> HttpResponse:
     return answer(request, "event", its.id or "Event", context, queue)
 
 
-def _attempt(its: RecordedAttempt, payloads: bool) -> dict[str, Any]:
-    shown = {name: getattr(its, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
-    shown["error"] = error_text(its.error, payloads)
-    if payloads:
-        shown["traceback"] = safe_lines(its.traceback.rstrip())
-        shown["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in its.log))
-    return shown
+def _attempt_rows(its: EventStory, payloads: bool) -> list[dict[str, Any]]:
+    rows = []
+    for each in its.attempts:
+        row = {name: getattr(each, name) for name in ("attempt", "outcome", "started", "seconds", "host", "release")}
+        row["error"] = error_text(each.error, payloads)
+        if payloads:
+            row["traceback"] = safe_lines(each.traceback.rstrip())
+            row["log"] = safe_lines("\n".join(f"{moment(line.at)} {line.level} {line.text}" for line in each.log))
+        rows.append(row)
+    return rows

@@ -10,12 +10,9 @@ from postroom.base.formatting import counted
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
 from postroom.brokers.base import Broker
-from postroom.brokers.questions import Cancelling
-from postroom.core.queues.queue import STEPS_SUFFIX
 from postroom.errors import PostroomError
-from postroom.operate.events.flows import signalled_by
-from postroom.operate.events.purge import purge
-from postroom.operate.queue_names import check
+from postroom.operate import require_queue
+from postroom.operate.events import flow_queue_of_signals, purge_queue, steps_queue_of_flow, stop_running_event
 
 from .chart import PERIODS, charts
 from .consumers import consumer_rows, running_events
@@ -56,8 +53,8 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
         "silenced": snapshot.listing.silenced,
         **consumer_rows([state]),
         **running_events([state], request.user, MAX_RUNNING),
-        "has_flow": queue + STEPS_SUFFIX in states,
-        "flow_queue": signalled_by(queue) if signalled_by(queue) in states else "",
+        "has_flow": steps_queue_of_flow(queue) in states,
+        "flow_queue": flow_queue_of_signals(queue) if flow_queue_of_signals(queue) in states else "",
         "at": snapshot.at,
     }
     return answer(request, "queue", queue, context, queue)
@@ -65,7 +62,7 @@ def queue(request: HttpRequest, queue: str) -> HttpResponse:
 
 def _change(request: HttpRequest, queue: str) -> HttpResponse:
     broker = watch().broker
-    check(broker, queue)
+    require_queue(broker, queue)
     try:
         if "pause" in request.POST:
             broker.pause(queue)
@@ -75,11 +72,11 @@ def _change(request: HttpRequest, queue: str) -> HttpResponse:
             record(request, "resume", queue, f"resumed {queue}")
             _await_consumers(broker, queue)
         elif event := request.POST.get("stop"):
-            if not broker.cancel_in_hand(queue, event, Cancelling.BURY):
+            if not stop_running_event(broker, queue, event):
                 raise PostroomError(f"{event} cannot be stopped: it has ended, or runs in a batch")
             record(request, "stop", queue, f"stopped {safe(event)} of {queue}")
         elif "purge" in request.POST:
-            record(request, "purge", queue, f"deleted {counted(purge(broker, queue))} of {queue}")
+            record(request, "purge", queue, f"deleted {counted(purge_queue(broker, queue))} of {queue}")
     finally:
         watch().forget(queue)
     return redirect("postroom:queue", queue)

@@ -9,15 +9,14 @@ from django.db import connections
 from msgspec import Struct
 
 from postroom.base.policy.checks import CheckState, Level
+from postroom.base.problem import Problem
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
-from postroom.operate.health.background import Refreshed
-from postroom.operate.health.listing import Listing, listing, with_flows
-from postroom.operate.health.metrics import MetricsReader
-from postroom.operate.health.problems import Problem, ProblemFinder, not_checked
-from postroom.operate.import_application import what_and_where
+from postroom.operate import describe_import_error
+from postroom.operate.health import MetricsReader, ProblemFinder, QueueListing, list_queues
 
+from .background import Refreshed
 from .dead_letters import DeadLetters
 
 log = logging.getLogger("postroom")
@@ -36,7 +35,7 @@ class Snapshot(Struct, frozen=True):
     ``not_checked``: what the problems cannot cover."""
 
     away: str
-    listing: Listing
+    listing: QueueListing
     problems: list[Problem]
     attempts: dict[str, int]
     at: str
@@ -61,9 +60,9 @@ class Watch:
         self.dead.forget(queue)
 
     def _read(self) -> Snapshot:
-        away, listed = "", Listing([], None)
+        away, listed = "", QueueListing([], None)
         try:
-            listed = with_flows(self.broker, listing(self.broker, [], [], age=self._every))
+            listed = list_queues(self.broker, [], [], age=self._every, flows=True)
         except PostroomError as error:
             away = str(error)
         try:
@@ -75,7 +74,7 @@ class Watch:
             problems.insert(0, Problem(Level.CRITICAL, CheckState.NO_BROKER, "broker", away, "postroom doctor"))
         if self._workers is not None:
             problems.insert(0, self._workers)
-        gaps = "" if problems else not_checked(self.broker)
+        gaps = "" if problems else self._finder.not_checked()
         return Snapshot(away, listed, problems, self.history.attempts_of_hour(), time.strftime("%H:%M:%S"), gaps)
 
 
@@ -102,6 +101,6 @@ def _load_workers() -> Problem | None:
         runtime.current().registry.import_workers()
     except Exception as error:
         log.exception("the workers cannot be imported")
-        what = f"they cannot be imported, so no consumer can start: {what_and_where(error)}"
+        what = f"they cannot be imported, so no consumer can start: {describe_import_error(error)}"
         return Problem(Level.CRITICAL, CheckState.CANNOT_CHECK, "workers", what, "postroom doctor")
     return None

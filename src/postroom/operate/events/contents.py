@@ -8,7 +8,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.history.attempt import RecordedAttempt
 
-MARK_SIZE: Final = 8
+FINGERPRINT_SIZE: Final = 8
 
 
 def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
@@ -25,4 +25,5 @@ def in_attempt(value: Value, attempt: RecordedAttempt) -> bool:
 def mark(queue: str, message: Message) -> bytes:
     """Returns a fingerprint of an event. It differs after another attempt, and for a later event with the same id."""
     past = h.number(message.headers, h.GENERATION), h.moment(message.headers, h.DIED)
-    return blake2b(ascii((queue, message.id, message.published, past)).encode(), digest_size=MARK_SIZE).digest()
+    identity = ascii((queue, message.id, message.published, past)).encode()
+    return blake2b(identity, digest_size=FINGERPRINT_SIZE).digest()

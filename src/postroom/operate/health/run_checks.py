@@ -3,7 +3,7 @@ describes their state."""
 
 import http.client
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from msgspec import Struct, structs
@@ -11,42 +11,31 @@ from msgspec import Struct, structs
 from postroom.base.formatting import counted
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
+from postroom.base.problem import Problem
 from postroom.brokers.base import Broker, Figures
 from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError, PostroomError
-from postroom.operate.events.outbox import NOTHING, Outbox, by_queue, look
-from postroom.operate.queue_names import OVERDUE_NEXT, check, known, overdue
+from postroom.operate.events import NOTHING_WAITING, OutboxState, read_outboxes, waiting_by_queue
+from postroom.operate.queue_names import OVERDUE_REMEDY, describe_overdue, known_queues, require_queue
 
 from .check_texts import describe
-from .listing import REPORT_TIMEOUT, ListedQueue, Listing, in_broker, with_flows
+from .listing import REPORT_TIMEOUT, ListedQueue, QueueListing, list_queues_in_broker, with_flows
 
-LATE = (30.0, 120.0)
+OUTBOX_BOUNDS = (30.0, 120.0)
 """Seconds in the outbox from which an event is a warning, and critical."""
 
 SAMPLE_AGE: Final = 10.0
 """Seconds for which the figures of queues without a worker may be old, so that RabbitMQ is not asked for each one."""
 
-WITHOUT_WORKER_NEXT: Final = "postroom help no-consumers"
+WITHOUT_WORKER_REMEDY: Final = "postroom help no-consumers"
 
 ALL_CONSUMERS = "all consumers"
 """The subject of the status that says that no consumer can be asked."""
 
 BoundsOf = Callable[[str], Bounds]
 """Returns the bounds of a queue."""
-
-
-class Status(Struct, frozen=True):
-    """The state of one queue, outbox or live server. ``next``: the command that shows more or solves the problem.
-    ``cause``: what the list of problems adds to ``what``."""
-
-    level: Level
-    state: CheckState
-    queue: str
-    what: str
-    next: str = ""
-    cause: str = ""
 
 
 class Measure(Struct, frozen=True):
@@ -59,11 +48,14 @@ class Measure(Struct, frozen=True):
 
 
 class CheckResult(Struct):
-    """The result of a check. ``fine``: the summary if everything is OK; by default the number of queues."""
+    """The result of a check. ``statuses``: the state of each queue, outbox or live server, even if it is OK.
+    ``fine``: the summary if everything is OK; by default the number of queues. ``causes``: what the list of problems
+    adds to a status."""
 
-    statuses: list[Status]
+    statuses: list[Problem]
     measures: list[Measure]
     fine: str = ""
+    causes: dict[Problem, str] = {}
 
     @property
     def level(self) -> Level:
@@ -71,20 +63,20 @@ class CheckResult(Struct):
         return max((status.level for status in self.statuses), key=checks.SEVERITY.index, default=Level.OK)
 
 
-def read(broker: Broker, queues: list[str]) -> Listing:
+def read(broker: Broker, queues: list[str]) -> QueueListing:
     """Returns the state of these queues, or of all that have a worker or are abandoned. Raises BrokerError if the
     broker cannot be reached, and UnknownQueue."""
     for queue in queues:
-        check(broker, queue)
+        require_queue(broker, queue)
     broker.delayed()  # if the broker is away, wait for one deadline instead of one per queue
     assigned = registry.assignments()
     if queues or not assigned:
-        names = queues or known(broker)
-        return in_broker(broker, names, starting=names)
-    others = [name for name in known(broker) if name not in assigned and not is_stream(name)]
+        names = queues or known_queues(broker)
+        return list_queues_in_broker(broker, names, starting=names)
+    others = [name for name in known_queues(broker) if name not in assigned and not is_stream(name)]
     sampled = broker.all_figures(others, SAMPLE_AGE) if others else {}
     names = [*assigned, *(name for name, its in sampled.items() if is_abandoned(its))]
-    listed = in_broker(broker, names, starting=names)
+    listed = list_queues_in_broker(broker, names, starting=names)
     listed.queues = [state for state in listed.queues if state.queue in assigned or is_abandoned(state.figures)]
     return listed
 
@@ -102,7 +94,7 @@ def level_without_worker(state: ListedQueue) -> Level:
     return Level.WARNING if state.figures is None or state.figures.oldest is None else Level.CRITICAL
 
 
-def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bounds_of: BoundsOf) -> CheckResult:
+def of_queues(what: str, broker: Broker, queues: list[str], listed: QueueListing, bounds_of: BoundsOf) -> CheckResult:
     """Checks what ``read`` has returned for ``queues``. ``what``: ``consumers``, ``queues`` or ``worker``. Raises
     BrokerError."""
     outcome, assigned = CheckResult([], []), registry.assignments()
@@ -110,20 +102,22 @@ def of_queues(what: str, broker: Broker, queues: list[str], listed: Listing, bou
         bounds = bounds_of(state.queue)
         for status in judged(state, JUDGES[what], bounds):
             if listed.silenced and status.state is CheckState.NO_ANSWER:
-                status = Status(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
+                status = Problem(Level.UNKNOWN, status.state, state.queue, listed.silenced, "postroom doctor")
             if status.state is CheckState.NO_CONSUMERS and not queues and assigned and state.queue not in assigned:
-                status = structs.replace(status, level=level_without_worker(state), next=WITHOUT_WORKER_NEXT)
+                status = structs.replace(status, level=level_without_worker(state), remedy=WITHOUT_WORKER_REMEDY)
             outcome.statuses.append(status)
         if state.figures is not None:
             outcome.measures += _measures(what, state, state.figures, bounds)
     missing = {state.queue for state in listed.queues if state.figures is None}
     for queue, count in broker.without_queue().items():
         if queue not in missing and (not queues or queue in queues):
-            outcome.statuses.append(Status(Level.WARNING, CheckState.NO_QUEUE, queue, overdue(count), OVERDUE_NEXT))
+            outcome.statuses.append(
+                Problem(Level.WARNING, CheckState.NO_QUEUE, queue, describe_overdue(count), OVERDUE_REMEDY)
+            )
     if not outcome.statuses:
         nothing = "none is declared and the broker has none"
         outcome.statuses.append(
-            Status(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
+            Problem(Level.UNKNOWN, CheckState.CANNOT_CHECK, "no queues", nothing, "postroom queues")
         )
     return outcome
 
@@ -137,14 +131,14 @@ JUDGES: Final[dict[str, Sequence[Judge]]] = {
 }
 
 
-def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Status]:
+def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[Problem]:
     """Returns a queue's status from the first judge, and from each further judge that finds a problem."""
     if state.error is not None:
-        return [Status(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
+        return [Problem(Level.UNKNOWN, CheckState.NO_FIGURES, state.queue, state.error, "postroom doctor")]
     if state.figures is None:
         what = "it does not exist in the broker, so nobody consumes it"
         command = f"postroom process_queue --queue {state.queue}"
-        return [Status(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
+        return [Problem(Level.CRITICAL, CheckState.NO_QUEUE, state.queue, what, command)]
     at_work = [each for each in state.reports if not each.stopping]
     stopping = [each for each in state.reports if each.stopping]
     figures = state.figures
@@ -155,8 +149,14 @@ def judged(state: ListedQueue, judges: Sequence[Judge], bounds: Bounds) -> list[
         what, command = describe(state.queue, seen, each, bounds)
         if state.waiting_flows and each is first:
             what += f"; {counted(state.waiting_flows, 'waiting flow')}"
-        statuses.append(Status(each.level, each.state, state.queue, what, command if each.level else ""))
+        statuses.append(Problem(each.level, each.state, state.queue, what, command if each.level else ""))
     return statuses
+
+
+def worker_status(state: ListedQueue) -> Problem:
+    """Returns what the check ``worker`` says about a queue."""
+    (status,) = judged(state, JUDGES["worker"], declared_bounds(state.queue))
+    return status
 
 
 def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -> list[Measure]:
@@ -177,30 +177,21 @@ def _measures(what: str, state: ListedQueue, figures: Figures, bounds: Bounds) -
 
 
 def declared_bounds(queue: str) -> Bounds:
+    """Returns the thresholds that a queue's worker declares, or the default ones."""
     assignment = registry.assignments().get(queue)
     return Bounds() if assignment is None else Bounds(assignment.options.burst, assignment.options.steady)
 
 
-def all_of(queues: list[str]) -> str:
-    """Returns the subject for a status that concerns these queues, or all queues."""
-    names = queues or [queue.name for queue in registry.queues()]
-    return f"{', '.join(names[:3])}{' …' if len(names) > 3 else ''}" if names else "all queues"
-
-
-def worst_first(statuses: Iterable[Status]) -> list[Status]:
-    return sorted(statuses, key=lambda status: -checks.SEVERITY.index(status.level))
-
-
-def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
+def check_outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
     """Checks that events of ``queues``, or of all queues, leave the outbox in time, and that a relay runs. ``late``
-    is like ``LATE``. Raises PostroomError if there is no outbox."""
+    is like ``OUTBOX_BOUNDS``. Raises PostroomError if there is no outbox."""
     places = sources()
     if not places:
         raise PostroomError(
             "this application has no outbox: outside Django, the setting outbox must name a function that opens a "
             "connection to the database"
         )
-    outboxes = look(places)
+    outboxes = read_outboxes(places)
     statuses = [status for each in outboxes for status in _in_outbox(each, queues, late)]
     waiting = sum(waits.depth for each in outboxes for waits in each.waiting.values())
     measures = list(_outbox_measures(outboxes, queues, late))
@@ -208,7 +199,7 @@ def outbox(queues: list[str], late: tuple[float, float]) -> CheckResult:
     return CheckResult(statuses, measures, f"{waiting:,} waiting{_running(relays)}")
 
 
-def live(places: list[tuple[str, int]]) -> CheckResult:
+def check_live_servers(places: list[tuple[str, int]]) -> CheckResult:
     """Checks that the live servers at these hosts and ports answer, and are connected to the broker."""
     outcome = CheckResult([], [])
     clients = 0
@@ -221,28 +212,28 @@ def live(places: list[tuple[str, int]]) -> CheckResult:
             connected = int(json.loads(answer.read())["clients"])
         except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
             what = f"it does not answer as one ({error or type(error).__name__})"
-            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
+            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_LIVE_SERVER, about, what, "postroom live"))
             continue
         finally:
             connection.close()
         if answer.status == 503:
             what = "it has lost the broker, and tries to reconnect"
-            outcome.statuses.append(Status(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
+            outcome.statuses.append(Problem(Level.CRITICAL, CheckState.NO_BROKER, about, what, "postroom doctor"))
         else:
-            outcome.statuses.append(Status(Level.OK, CheckState.FINE, about, counted(connected, "client")))
+            outcome.statuses.append(Problem(Level.OK, CheckState.FINE, about, counted(connected, "client")))
         outcome.measures.append(Measure(f"{host}:{port} clients", connected))
         clients += connected
     outcome.fine = counted(clients, "client")
     return outcome
 
 
-def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> Iterator[Status]:
+def _in_outbox(outbox: OutboxState, queues: list[str], late: tuple[float, float]) -> Iterator[Problem]:
     about = f"outbox of {outbox.name}"
     if outbox.error:
         level, state = (
             (Level.WARNING, CheckState.NO_TABLES) if outbox.make else (Level.CRITICAL, CheckState.NO_DATABASE)
         )
-        yield Status(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
+        yield Problem(level, state, about, outbox.error, "" if outbox.make else "postroom doctor")
         return
     waiting = [each for name, each in outbox.waiting.items() if not queues or name in queues]
     for each in waiting:
@@ -255,23 +246,23 @@ def _in_outbox(outbox: Outbox, queues: list[str], late: tuple[float, float]) -> 
         command = "postroom doctor"
         if outbox.relays == 0:
             what, command = f"{what}, and no relay runs", "postroom relay"
-        yield Status(judged.level, judged.state, each.queue, what, command if judged.level else "")
+        yield Problem(judged.level, judged.state, each.queue, what, command if judged.level else "")
     if not waiting:
         judged = checks.outbox(None, outbox.relays, late)
         if judged.level:
             what = "nothing waits, but no relay runs that would publish the events of a killed process"
-            yield Status(judged.level, judged.state, about, what, "postroom relay")
+            yield Problem(judged.level, judged.state, about, what, "postroom relay")
         else:
-            yield Status(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
+            yield Problem(judged.level, judged.state, about, f"nothing waits{_running(outbox.relays)}")
 
 
-def _outbox_measures(outboxes: list[Outbox], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
+def _outbox_measures(outboxes: list[OutboxState], queues: list[str], late: tuple[float, float]) -> Iterator[Measure]:
     known = [each for each in outboxes if not each.error]
     if known:
         # Also of queues with no waiting event, so that graphs have no holes.
-        waits = by_queue(known)
+        waits = waiting_by_queue(known)
         for name in queues or sorted({queue.name for queue in registry.queues()} | set(waits)):
-            waiting = waits.get(name, NOTHING)
+            waiting = waits.get(name, NOTHING_WAITING)
             yield Measure(f"{name} depth", waiting.depth)
             yield Measure(f"{name} lag", waiting.age, "s", late)
     for each in known:

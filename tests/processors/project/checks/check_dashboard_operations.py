@@ -17,6 +17,7 @@ from django.test import Client
 from postroom import assign_queue, job, queue_json_publish
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.report import ExecutorReport, Running, WorkerReport
+from postroom.base.problem import Problem
 from postroom.base.settings import HistoryOptions
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
@@ -30,7 +31,6 @@ from postroom.django.dashboard.watch import watch
 from postroom.django.schedules.models import Schedule
 from postroom.errors import BrokerError
 from postroom.operate.events import audit
-from postroom.operate.health.problems import Problem
 from testbed.waiting import PATIENCE, eventually
 
 __all__ = ["_site", "parcel", "root", "staff"]
@@ -63,7 +63,7 @@ def measured(ago: float, release: str = "", **queues: Counts) -> None:
 def recorded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[RecordedAttempt], None]:
     """Adds an attempt to the history that the schedules' page reads."""
     store = HistoryStore(broker(), HistoryOptions(f"sqlite:///{tmp_path}/history.db"))
-    monkeypatch.setattr("postroom.django.dashboard.schedules.store_of", lambda _: store)
+    monkeypatch.setattr("postroom.operate.health.schedule_attempts.store_of", lambda _: store)
     return lambda attempt: store.append(
         store.pack([attempt]), [GapRow(new_id(), attempt.ended, attempt.ended, "", "")]
     )
@@ -189,7 +189,7 @@ def test_a_schedule_is_shown_with_its_last_attempt_and_run_now(
     assert not postroom.published("stocktaking")
     assert "An extra event is published" in root.post(address, follow=True).content.decode()
     assert len(postroom.published("stocktaking")) == 1
-    assert [(each.who, each.action) for each in audit.entries(broker(), 9)] == [("grace", "run")]
+    assert [(each.who, each.action) for each in audit.audit_entries(broker(), 9)] == [("grace", "run")]
 
 
 def test_a_stored_schedule_shows_only_its_own_attempt(root: Client, postroom: Any, recorded: Any) -> None:
@@ -221,7 +221,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
     staff: Client, recorded: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = PlannedSchedule("celery-beat.clean", "every 1h", datetime.now(UTC), datetime.now(UTC) + timedelta(hours=1))
-    monkeypatch.setattr("postroom.django.dashboard.schedules.planned", lambda _: [plan])
+    monkeypatch.setattr("postroom.django.dashboard.schedules.list_schedules", lambda _: [plan])
     recorded(RecordedAttempt(plan.queue, "tick", time.time(), 0.1, "consumed"))
     assert "not known" in text(staff, "/queues/schedules/")
     recorded(
@@ -237,7 +237,7 @@ def test_an_entry_of_celery_beat_shows_the_outcome_of_its_task(
 def test_a_pause_is_recorded_with_its_reason(root: Client) -> None:
     broker().declare("orders")
     root.post("/queues/queue/orders/", {"pause": "", "reason": "the bank is down"})
-    pause = audit.pauses(broker(), ["orders"])["orders"]
+    pause = audit.latest_pauses(broker(), ["orders"])["orders"]
     assert (pause.who, pause.via, pause.reason) == ("grace", "dashboard", "the bank is down")
 
 
