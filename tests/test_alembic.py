@@ -13,9 +13,9 @@ import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine, inspect
 
+from postroom.base.databases.tables import TABLES
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import schema
-from postroom.core.outbox.tables import TABLES
 from postroom.errors import BrokerError
 from postroom.sqlalchemy import create_tables
 from testbed.database import Database

@@ -21,8 +21,8 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     It is idempotent. Raises PostroomError for an unsupported database, and SettingsError."""
     from alembic import op
 
+    from postroom.base.databases.dialect import vendor_of
     from postroom.base.url import checked_namespace, namespace_of
-    from postroom.core.outbox.dialect import vendor_of
     from postroom.core.runtime.runtime import settings
     from postroom.operate.deploy.sql import statements
 
@@ -53,8 +53,8 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
+    from postroom.base.databases.tables import TABLES
     from postroom.brokers.postgresql.schema import is_table
-    from postroom.core.outbox.tables import TABLES
 
     default = context.dialect.default_schema_name
     schema = schema or default

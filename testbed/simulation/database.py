@@ -10,9 +10,9 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.databases import tables
+from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
-from postroom.core.outbox import tables
-from postroom.core.outbox.dialect import Dialect
 from postroom.core.publish.publish import publish_now, surrounded
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox

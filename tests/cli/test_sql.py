@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from postroom.core.outbox.tables import TABLES
+from postroom.base.databases.tables import TABLES
 from testbed.database import Database
 from testbed.postgres import Postgres
 from tests.project import Project

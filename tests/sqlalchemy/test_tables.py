@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import NullPool, create_engine, inspect
 
+from postroom.base.databases.tables import TABLES
 from postroom.brokers.connect import connect
-from postroom.core.outbox.tables import TABLES
 from postroom.errors import PostroomError
 from postroom.sqlalchemy import create_tables
 from testbed.database import Database

@@ -27,7 +27,7 @@ from postroom import (
     queue_json_publish,
     send_event,
 )
-from postroom.core.outbox.tables import statements
+from postroom.base.databases.tables import statements
 from postroom.core.runtime import runtime
 from postroom.testing.room import Room
 from testbed.database import Database

@@ -26,9 +26,10 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.backends.signals import connection_created
 from django.urls import set_script_prefix
 
+from postroom.base.databases import drivers
 from postroom.base.wire.event import Event
 from postroom.core.queues.middleware import ConsumeMiddleware
-from postroom.core.runtime import drivers, statements
+from postroom.core.runtime import statements
 from postroom.core.runtime.extension import Handler
 
 from . import idle_connections

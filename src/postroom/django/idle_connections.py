@@ -19,8 +19,8 @@ from typing import Any, Final, Protocol
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 
+from postroom.base.databases.drivers import CHECK_CLIENT
 from postroom.base.system.threads import new_lock, sleep, start
-from postroom.core.runtime.drivers import CHECK_CLIENT
 
 MAX_IDLE: Final = 3.0  # less than the five seconds for which DROP DATABASE waits
 MAX_AGE: Final = 60.0  # so that new defaults of a role, and new addresses of a server, take effect

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from postroom.core.outbox.dialect import INBOX, NOW, Dialect
-from postroom.core.outbox.row_count import row_count
+from postroom.base.databases.connections import row_count
+from postroom.base.databases.dialect import INBOX, NOW, Dialect
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox

@@ -11,12 +11,12 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
+from postroom.base.databases.connections import row_count
+from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
 from postroom.brokers.mounts import trouble
 from postroom.brokers.transactions import ConnectionTarget
 from postroom.core.outbox.database import Database, MissingTables
-from postroom.core.outbox.dialect import Dialect
-from postroom.core.outbox.row_count import row_count
 from postroom.core.outbox.rows import Transaction, insert, insert_cancellation, place_of
 from postroom.core.publish.publish import surrounded
 from postroom.core.relay import background_relay

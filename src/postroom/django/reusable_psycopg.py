@@ -15,7 +15,7 @@ from psycopg import pq
 from psycopg.adapt import AdaptersMap
 from psycopg.pq.abc import PGconn
 
-from postroom.core.runtime.drivers import CHECK_CLIENT
+from postroom.base.databases.drivers import CHECK_CLIENT
 
 PATIENCE: Final = 1.0  # seconds to wait for the server's answer, before a new connection is opened instead
 

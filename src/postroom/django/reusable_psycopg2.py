@@ -6,7 +6,7 @@ from typing import Any
 
 import psycopg2
 
-from postroom.core.runtime.drivers import CHECK_CLIENT
+from postroom.base.databases.drivers import CHECK_CLIENT
 
 
 def reusable(connection: Any) -> Any:

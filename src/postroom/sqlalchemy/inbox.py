@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
 
-from postroom.core.outbox.dialect import Dialect, vendor_of
+from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.core.outbox.rows import Transaction
 from postroom.core.queues.signals import Retry
 from postroom.core.runtime.runtime import current

@@ -7,9 +7,9 @@ from typing import Final
 from sqlalchemy import URL
 from sqlalchemy.exc import SQLAlchemyError
 
-from postroom.core.outbox import tables
+from postroom.base.databases import tables
+from postroom.base.databases.dialect import OUTBOX, SQLALCHEMY_VENDORS
 from postroom.core.outbox.database import Database
-from postroom.core.outbox.dialect import OUTBOX, SQLALCHEMY_VENDORS
 from postroom.core.outbox.rows import Transaction
 from postroom.core.relay import background_relay
 from postroom.core.relay.sources import Source, opened_with

@@ -5,7 +5,7 @@ from typing import Any
 
 from sqlalchemy import Connection, exc
 
-from postroom.core.outbox.dialect import Dialect, vendor_of
+from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated
 

@@ -8,7 +8,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from postroom.core.outbox.dialect import code_of
+from postroom.base.databases.dialect import code_of
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine
 
+from postroom.base.databases import tables
+from postroom.base.databases.dialect import vendor_of
 from postroom.brokers.sqlite.schema import APPLICATION
-from postroom.core.outbox import tables
-from postroom.core.outbox.dialect import vendor_of
 from postroom.errors import PostroomError
 
 from .writes import BOOKKEEPING

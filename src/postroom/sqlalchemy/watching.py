@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Engine, NullPool, Pool, SingletonThreadPool, 
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from postroom.core.runtime import drivers
+from postroom.base.databases import drivers
 from postroom.core.runtime.statements import Watch, current_scope
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})

@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from postroom import Queue, configure, queue_json_publish, queue_json_publish_many
-from postroom.core.outbox.dialect import Dialect
+from postroom.base.databases.dialect import Dialect
 from postroom.core.runtime import runtime
 from postroom.errors import OutboxError, PostroomError
 from postroom.testing.room import Room

@@ -16,9 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Queue, aqueue_json_publish, cancel_event, configure, queue_json_publish, queue_json_publish_many
+from postroom.base.databases import tables
+from postroom.base.databases.dialect import OUTBOX
 from postroom.brokers.base import Broker
-from postroom.core.outbox import tables
-from postroom.core.outbox.dialect import OUTBOX
 from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, OutboxError
 from testbed.database import Database

@@ -11,8 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Queue, cancel_event, configure, queue_json_publish
+from postroom.base.databases.tables import statements
 from postroom.brokers.base import Broker
-from postroom.core.outbox.tables import statements
 from postroom.core.runtime import runtime
 from postroom.errors import OutboxError
 from testbed.database import Database

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from postroom import configure
+from postroom.base.databases.dialect import dialect_of
 from postroom.core.outbox.database import Database
-from postroom.core.outbox.dialect import dialect_of
 from postroom.core.relay.drain import drain
 from postroom.core.runtime import runtime
 from testbed import database as databases

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from postroom import Queue, configure
+from postroom.base.databases.dialect import dialect_of
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.database import Database
-from postroom.core.outbox.dialect import dialect_of
 from postroom.core.relay import sources
 from postroom.core.runtime import runtime
 from testbed.database import Database as Server

@@ -10,10 +10,10 @@ import sys  # noqa: E402
 import time  # noqa: E402
 
 from postroom import configure  # noqa: E402
+from postroom.base.databases.dialect import dialect_of  # noqa: E402
 from postroom.base.wire.message import Message, new_id  # noqa: E402
 from postroom.core.outbox.connection import write  # noqa: E402
 from postroom.core.outbox.database import Database  # noqa: E402
-from postroom.core.outbox.dialect import dialect_of  # noqa: E402
 from postroom.core.relay.background_relay import BackgroundRelay  # noqa: E402
 
 

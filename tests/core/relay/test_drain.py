@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from postroom import Queue, cancel_event, configure, queue_json_publish, queue_json_publish_many
+from postroom.base.databases.dialect import dialect_of
 from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.connection import write
 from postroom.core.outbox.database import Database
-from postroom.core.outbox.dialect import dialect_of
 from postroom.core.relay.drain import drain
 from postroom.errors import NotPublished, OutboxError, PublishUnknown
 from testbed.database import Database as Server

@@ -8,6 +8,8 @@ from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from postroom.base.databases.connections import row_count
+from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from postroom.base.wire.message import Message
 from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.core.runtime.database import Uncommitted
@@ -15,8 +17,6 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
 from .after_commit import is_in_transaction, wake_after_commit
-from .dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
-from .row_count import row_count
 from .rows import Transaction, insert, place_of
 
 T = TypeVar("T")

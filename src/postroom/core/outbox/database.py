@@ -15,14 +15,14 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.databases import tables
+from postroom.base.databases.dialect import NOW, OUTBOX, RELAY, Dialect
 from postroom.base.system.threads import sleep
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
 from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 
-from . import tables
-from .dialect import NOW, OUTBOX, RELAY, Dialect
 from .rows import Row, place_of, row
 
 DELETE_TIMEOUT = 60.0

@@ -7,12 +7,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
+from postroom.base.databases.dialect import OUTBOX, Dialect
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import ConnectionTarget, Execute, Transactions
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError
-
-from .dialect import OUTBOX, Dialect
 
 MAX_INSERT_ROWS = 200
 MAX_INSERT_BYTES = 1 << 20

@@ -8,8 +8,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from postroom.base.databases.dialect import Dialect, dialect_of
 from postroom.core.outbox.database import Database
-from postroom.core.outbox.dialect import Dialect, dialect_of
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import OutboxError, SettingsError
 

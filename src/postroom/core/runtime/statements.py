@@ -18,9 +18,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
+from postroom.base.databases.drivers import DriverConnection
 from postroom.base.system import threads
-
-from .drivers import DriverConnection
 
 log = logging.getLogger("postroom")
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.databases.dialect import NOW, Dialect
 from postroom.base.system.threads import new_lock
-from postroom.core.outbox.dialect import NOW, Dialect
 
 log = logging.getLogger("postroom")
 

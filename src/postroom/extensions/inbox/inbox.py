@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from postroom.core.outbox.dialect import NOW, Dialect, code_of
+from postroom.base.databases.dialect import NOW, Dialect, code_of
 from postroom.core.queues.signals import Retry
 
 from .cleanup import Cleanup, Execute

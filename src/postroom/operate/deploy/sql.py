@@ -1,7 +1,7 @@
 """The SQL that creates everything that Postroom needs in a database, for another role than the application's."""
 
+from postroom.base.databases import tables
 from postroom.brokers.postgresql import schema
-from postroom.core.outbox import tables
 
 
 def statements(vendor: str, namespace: str | None, role: str | None) -> list[str]:

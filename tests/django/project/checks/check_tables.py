@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from postroom.core.outbox.tables import TABLES, statements
+from postroom.base.databases.tables import TABLES, statements
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.databases("sqlite", "postgres", "mariadb")]
 
