@@ -53,12 +53,11 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
-    from postroom.base.databases.tables import TABLES
-    from postroom.brokers.postgresql.schema import is_table
+    from postroom.operate.deploy.sql import is_own_table
 
     default = context.dialect.default_schema_name
     schema = schema or default
-    if name not in TABLES and not (context.dialect.name == "postgresql" and is_table(schema or "", name)):
+    if not is_own_table(context.dialect.name, schema or "", name):
         return False
     # If the application has a model for the table, autogenerate would propose to create a hidden one.
     return not any(

@@ -10,7 +10,6 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
-from postroom.base.databases import tables
 from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
 from postroom.core.publish.publish import publish_now, surrounded
@@ -33,7 +32,7 @@ class SimulatedDatabase:
         self._owner: Thread | None = None
         self._waiters = Waiters()
         self._at_commit: list[list[Callable[[], object]]] = []  # for the transaction and each of its savepoints
-        tables.create("sqlite", lambda statement: self._connection.execute(statement).fetchall())
+        Dialect("sqlite").create_tables(lambda statement: self._connection.execute(statement).fetchall())
 
     def execute(self, statement: str, values: Sequence[Any] = (), changes: bool = False) -> Any:
         """Returns the rows, or the number of rows that it ``changes``."""

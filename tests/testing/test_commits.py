@@ -27,7 +27,7 @@ from postroom import (
     queue_json_publish,
     send_event,
 )
-from postroom.base.databases.tables import statements
+from postroom.base.databases.dialect import Dialect
 from postroom.core.runtime import runtime
 from postroom.testing.room import Room
 from testbed.database import Database
@@ -132,7 +132,7 @@ def test_a_connection_to_mariadb_uses_the_outbox(
     configure(outbox=f"{__name__}:connect")
     with closing(database.connect()) as connection:
         cursor = connection.cursor()
-        for statement in statements("mysql"):
+        for statement in Dialect("mysql").create_statements():
             cursor.execute(statement)
         publish(1, connection)
         connection.rollback()

@@ -1,7 +1,7 @@
 """How a broker in the application's database takes part in the application's transactions."""
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 from msgspec import Struct
 
@@ -23,6 +23,20 @@ class ConnectionTarget(Struct, frozen=True):
     user: str = ""
     pool: Hashable = None
     is_superuser: bool = False
+
+    @classmethod
+    def of(cls, connection: Any) -> Self:
+        """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
+        address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+        if address and login is not None:  # asyncpg has no public attributes for them
+            host, port = address if isinstance(address, tuple) else (address, 0)
+            superuser = getattr(connection.get_settings(), "is_superuser", None)
+            return cls(host, port, login.database, login.user, is_superuser=superuser == "on")
+        info: Any = getattr(connection, "info", None)
+        if not hasattr(info, "dbname"):
+            return cls()
+        superuser = info.parameter_status("is_superuser")
+        return cls(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
 
 
 class Transactions(Protocol):

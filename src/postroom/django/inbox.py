@@ -8,7 +8,8 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postroom.base.databases.connections import row_count
-from postroom.base.databases.dialect import INBOX, NOW, Dialect
+from postroom.base.databases.dialect import NOW, Dialect
+from postroom.base.databases.tables import INBOX
 from postroom.errors import DeclarationError, PostroomError, did_you_mean
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox

@@ -11,18 +11,17 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from postroom.base.databases.connections import row_count
+from postroom.base.databases.connections import row_count, set_for_now
 from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
-from postroom.brokers.mounts import trouble
 from postroom.brokers.transactions import ConnectionTarget
-from postroom.core.outbox.database import Database, MissingTables
-from postroom.core.outbox.rows import Transaction, insert, insert_cancellation, place_of
+from postroom.core.outbox.database import MissingTables, OutboxDatabase
+from postroom.core.outbox.rows import Transaction, insert, insert_cancellation
 from postroom.core.publish.publish import surrounded
 from postroom.core.relay import background_relay
 from postroom.core.relay.drain import publish_rows
 from postroom.core.relay.in_order import cancel_in_order, publish_in_order
-from postroom.core.relay.sources import Source, set_for_now
+from postroom.core.relay.sources import Source
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current, publish_timeout
 from postroom.errors import OutboxError, PostroomError
@@ -204,7 +203,7 @@ def _transaction(alias: str, queue: str) -> Iterator[Transaction]:
 
             place = ConnectionTarget()
             if connection.vendor == "postgresql":
-                place = place_of(connection.connection)
+                place = ConnectionTarget.of(connection.connection)
                 if (alias, place) not in _without_leftovers and _publish_leftovers(alias, place):
                     _without_leftovers.add((alias, place))
             yield Transaction(place, dialect, execute, partial(database_broker.transactions_for, alias, place))
@@ -265,8 +264,7 @@ def _refuse_lost_log(alias: str) -> None:
     """Raises OutboxError if other containers, and the next one here, would not see what this database commits."""
     with connections[alias].cursor():  # connects
         database = on_this_connection(alias)
-    if database.in_lost_log():
-        raise OutboxError(f"database {alias!r}: {trouble(database.file())}")
+    database.refuse_lost_log()
 
 
 class _Written(threading.local):
@@ -310,13 +308,13 @@ def _publish_here(alias: str, queue: str) -> None:
 _one_at_a_time = threading.RLock()
 
 
-def on_this_connection(alias: str) -> Database:
+def on_this_connection(alias: str) -> OutboxDatabase:
     """Returns the outbox on the calling thread's connection, which must be open and is not closed afterwards."""
     connection = connections[alias]
-    return Database(alias, connection.connection, _driver_dialect(connection), lambda: None)
+    return OutboxDatabase(alias, connection.connection, _driver_dialect(connection), lambda: None)
 
 
-def opened(alias: str) -> Database:
+def opened(alias: str) -> OutboxDatabase:
     """Opens the outbox on a new connection. Raises OutboxError; MissingTables also if the SQLite file is missing."""
     connection: Any = connections[alias]
     if is_missing(alias):
@@ -334,7 +332,7 @@ def opened(alias: str) -> Database:
         restore()
         connection.close()
 
-    return Database(alias, connection.connection, _driver_dialect(connection), close)
+    return OutboxDatabase(alias, connection.connection, _driver_dialect(connection), close)
 
 
 def is_missing(alias: str) -> bool:

@@ -5,7 +5,8 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, connections
 
-from postroom.base.databases.dialect import RESULTS, Dialect
+from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.tables import RESULTS
 from postroom.base.system import threads
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.results.application_table import translated

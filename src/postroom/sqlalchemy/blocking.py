@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from sqlalchemy.orm import Session
 
-from postroom.core.outbox.lending import transaction_threads
+from postroom.base.databases.threads import transaction_threads
 from postroom.core.runtime import statements
 
 from .binding import binds_in

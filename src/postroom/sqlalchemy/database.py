@@ -15,7 +15,7 @@ from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, ResultsTable
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
 from postroom.core.publish.publish import deliver, surrounded
 from postroom.core.relay.in_order import cancel_in_order, publish_in_order
@@ -217,7 +217,7 @@ class SQLAlchemyDatabase:
     def outboxes(self) -> list[Source]:
         return self._outbox.sources()
 
-    def open_outbox(self, name: str) -> Database:
+    def open_outbox(self, name: str) -> OutboxDatabase:
         return self._outbox.open()
 
     def connection_pools(self) -> list[ConnectionPool]:

@@ -7,12 +7,12 @@ from typing import Final
 from sqlalchemy import URL
 from sqlalchemy.exc import SQLAlchemyError
 
-from postroom.base.databases import tables
-from postroom.base.databases.dialect import OUTBOX, SQLALCHEMY_VENDORS
-from postroom.core.outbox.database import Database
+from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, Dialect
+from postroom.base.databases.tables import OUTBOX
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction
 from postroom.core.relay import background_relay
-from postroom.core.relay.sources import Source, opened_with
+from postroom.core.relay.sources import Source
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, SettingsError
 
@@ -42,12 +42,12 @@ class Outbox:
                 return [Source(NAME, self.open, not self._binding.is_broker, file=self._binding.file)]
         return []
 
-    def open(self) -> Database:
+    def open(self) -> OutboxDatabase:
         """Opens the outbox on a blocking connection. Raises OutboxError."""
         if not self._exists and current().test_relay is None and not self._binding.is_broker:
             with suppress(PostroomError):  # the first statement reports what is wrong
                 self._create()
-        return opened_with(NAME, lambda: self._binding.outbox_engine.raw_connection())
+        return OutboxDatabase.open(NAME, lambda: self._binding.outbox_engine.raw_connection())
 
     def serve(self, transaction: Transaction) -> None:
         """Arranges that a transaction of this database finds the table, and that its rows are relayed after the
@@ -70,7 +70,7 @@ class Outbox:
     def _find_table(self, transaction: Transaction) -> None:
         if transaction.dialect.vendor == "sqlite":
             # Another connection would wait for this transaction's lock. A rollback may drop the table again.
-            for statement in tables.statements("sqlite", [OUTBOX]):
+            for statement in Dialect("sqlite").create_statements([OUTBOX]):
                 transaction.execute(statement, ())
         elif not self._exists:
             # MySQL would commit the transaction if it created a table.

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
-from postroom.core.outbox.connection import OWN_STATEMENT
+from postroom.base.databases.dialect import OWN_STATEMENT
 from postroom.errors import DeclarationError, PostroomError
 
 from .binding import Binding

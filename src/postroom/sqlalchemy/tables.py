@@ -6,8 +6,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine
 
-from postroom.base.databases import tables
-from postroom.base.databases.dialect import vendor_of
+from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.brokers.sqlite.schema import APPLICATION
 from postroom.errors import PostroomError
 
@@ -35,14 +34,14 @@ def create_tables(bind: Connection | Engine) -> None:
             f"{bind.engine.url.database} is both the application's database and the broker, whose queues its "
             "transactions would lock: give the broker a file of its own, such as sqlite:///postroom.db"
         )
-    tables.create(vendor_of(bind.dialect.name), execute)
+    Dialect(vendor_of(bind.dialect.name)).create_tables(execute)
 
 
 def create_temporary_tables(connection: Connection) -> None:
     """Creates the missing tables for this connection only, which is in a test's transaction. Lasting ones would
     commit it on MariaDB and MySQL, and make parallel tests wait for it on PostgreSQL."""
-    vendor, execute = vendor_of(connection.dialect.name), partial(_execute, connection)
-    for statement in tables.statements(vendor, tables.missing(vendor, execute)):
+    dialect, execute = Dialect(vendor_of(connection.dialect.name)), partial(_execute, connection)
+    for statement in dialect.create_statements(dialect.missing_tables(execute)):
         execute(statement.replace("CREATE TABLE", "CREATE TEMPORARY TABLE"))
 
 

@@ -18,8 +18,8 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from postroom.core.outbox.after_commit import is_in_transaction
-from postroom.core.outbox.connection import OWN_STATEMENT
+from postroom.base.databases.connections import is_in_transaction
+from postroom.base.databases.dialect import OWN_STATEMENT
 
 from .internals import in_greenlet, run_in_greenlet
 

@@ -9,7 +9,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.core.relay.sources import opened_with
+from postroom.core.outbox.database import OutboxDatabase
 from testbed.proxy import Proxy
 from testbed.waiting import PATIENCE
 
@@ -31,7 +31,7 @@ def run(stage, queues, *flags, **more):
 @MODES
 def test_it_runs_everything_that_is_ready_or_becomes_so_and_nothing_else(anywhere, mode):
     stage = anywhere
-    with closing(opened_with("shop", lambda: sqlite3.connect(stage.folder / "shop.db"))) as outbox:
+    with closing(OutboxDatabase.open("shop", lambda: sqlite3.connect(stage.folder / "shop.db"))) as outbox:
         outbox.create_tables()
     stage.publish("chain", {"n": "first"})
     stage.publish("plain", {"do": "fail", "n": "fails"})

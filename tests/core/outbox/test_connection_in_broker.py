@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Queue, aqueue_json_publish, cancel_event, configure, queue_json_publish, queue_json_publish_many
-from postroom.base.databases import tables
-from postroom.base.databases.dialect import OUTBOX
+from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.tables import OUTBOX
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import BrokerError, OutboxError
@@ -175,7 +175,7 @@ class Roles:
         self.run = partial(server.execute, database=name)
         self.in_outbox = partial(server.value, "SELECT count(*) FROM postroom_outbox", name)
         server.create_role(name)
-        for statement in tables.statements("postgresql", [OUTBOX]):
+        for statement in Dialect("postgresql").create_statements([OUTBOX]):
             self.run(f"SET search_path = public; {statement}")
         self.run(
             f'CREATE ROLE "{self.strong}"; CREATE ROLE "{self.weak}";'

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from postroom import Queue, cancel_event, configure, queue_json_publish
-from postroom.base.databases.tables import statements
+from postroom.base.databases.dialect import Dialect
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.errors import OutboxError
@@ -30,7 +30,7 @@ def address(database: Database, postgres_server: Postgres) -> str:
 
 def create_outbox(address: str) -> None:
     with psycopg.connect(address) as connection:
-        for statement in statements("postgresql"):
+        for statement in Dialect("postgresql").create_statements():
             connection.execute(statement)
 
 

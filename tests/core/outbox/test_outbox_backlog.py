@@ -6,7 +6,7 @@ import pytest
 
 from postroom import configure
 from postroom.base.databases.dialect import dialect_of
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay.drain import drain
 from postroom.core.runtime import runtime
 from testbed import database as databases
@@ -19,7 +19,7 @@ def test_a_window_costs_the_same_however_many_rows_wait(database: databases.Data
     configure(broker=f"sqlite:///{tmp_path}/postroom.db")
     connection = database.connect()
     connection.autocommit = True
-    outbox = Database("shop", connection, dialect_of(connection), connection.close)
+    outbox = OutboxDatabase("shop", connection, dialect_of(connection), connection.close)
     outbox.create_tables()
     cursor = connection.cursor()
     cursor.execute(

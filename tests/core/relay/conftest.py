@@ -8,7 +8,7 @@ import pytest
 from postroom import Queue, configure
 from postroom.base.databases.dialect import dialect_of
 from postroom.brokers.memory import MemoryBroker
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import sources
 from postroom.core.runtime import runtime
 from testbed.database import Database as Server
@@ -33,16 +33,16 @@ def jobs(broker: MemoryBroker) -> Queue[int]:
     return Queue("jobs", int)
 
 
-def opened(server: Server) -> Database:
+def opened(server: Server) -> OutboxDatabase:
     """A connection of its own, in autocommit."""
     connection = server.connect()
     dialect = dialect_of(connection)
     sources._to_autocommit(connection, dialect)
-    return Database("shop", connection, dialect, connection.close)
+    return OutboxDatabase("shop", connection, dialect, connection.close)
 
 
 @pytest.fixture
-def outbox(database: Server) -> Iterator[Database]:
+def outbox(database: Server) -> Iterator[OutboxDatabase]:
     its = opened(database)
     its.create_tables()
     yield its
@@ -50,7 +50,7 @@ def outbox(database: Server) -> Iterator[Database]:
 
 
 @pytest.fixture
-def session(database: Server, outbox: Database) -> Iterator[Any]:
+def session(database: Server, outbox: OutboxDatabase) -> Iterator[Any]:
     """A user's connection, which is in a transaction whenever something was written."""
     connection = database.connect()
     yield connection

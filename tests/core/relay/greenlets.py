@@ -13,13 +13,13 @@ from postroom import configure  # noqa: E402
 from postroom.base.databases.dialect import dialect_of  # noqa: E402
 from postroom.base.wire.message import Message, new_id  # noqa: E402
 from postroom.core.outbox.connection import write  # noqa: E402
-from postroom.core.outbox.database import Database  # noqa: E402
+from postroom.core.outbox.database import OutboxDatabase  # noqa: E402
 from postroom.core.relay.background_relay import BackgroundRelay  # noqa: E402
 
 
-def opened(file: str) -> Database:
+def opened(file: str) -> OutboxDatabase:
     connection = sqlite3.connect(file, isolation_level=None)
-    return Database(file, connection, dialect_of(connection), connection.close)
+    return OutboxDatabase(file, connection, dialect_of(connection), connection.close)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import pytest
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.connection import write
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import background_relay
 from postroom.core.relay.background_relay import BackgroundRelay
 from postroom.errors import NotPublished
@@ -65,7 +65,7 @@ def commit(its: BackgroundRelay, session: Any, *queues: str, number: int = 1) ->
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_queue_that_does_not_confirm_keeps_no_other(
-    its: BackgroundRelay, broker: MemoryBroker, outbox: Database, session: Any, mended: threading.Event
+    its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
 ) -> None:
     commit(its, session, "sick")
     for number in range(20):
@@ -79,7 +79,7 @@ def test_a_queue_that_does_not_confirm_keeps_no_other(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_who_waits_notices_when_the_courier_gets_stuck_only_then(
-    its: BackgroundRelay, broker: MemoryBroker, outbox: Database, session: Any, mended: threading.Event
+    its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, mended: threading.Event
 ) -> None:
     commit(its, session, "slow", "sick", "well")
     its.settle("well", PATIENCE)
@@ -90,7 +90,7 @@ def test_who_waits_notices_when_the_courier_gets_stuck_only_then(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_lock_that_is_held_for_long_keeps_no_other(
-    its: BackgroundRelay, broker: MemoryBroker, outbox: Database, session: Any
+    its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     with outbox.locked("held", wait=False, silence=60):
         commit(its, session, "held", "free")
@@ -101,7 +101,7 @@ def test_a_lock_that_is_held_for_long_keeps_no_other(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_all_of_two_threads_leaves_once_and_in_order(
-    its: BackgroundRelay, broker: MemoryBroker, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    its: BackgroundRelay, broker: MemoryBroker, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(background_relay, "STUCK_AFTER", 0.0)
     for number in range(200):
@@ -113,7 +113,7 @@ def test_all_of_two_threads_leaves_once_and_in_order(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_nothing_is_left_that_comes_when_the_thread_ends(
-    its: BackgroundRelay, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    its: BackgroundRelay, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(background_relay, "IDLE_TIMEOUT", 0.02)
     for _ in range(10):
@@ -125,14 +125,16 @@ def test_nothing_is_left_that_comes_when_the_thread_ends(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_it_goes_on_after_a_connection_that_cannot_be_closed(
-    its: BackgroundRelay, database: Server, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    its: BackgroundRelay, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def close() -> None:
         closed.append(True)
         raise RuntimeError("the pool is closed")
 
     closed: list[bool] = []
-    monkeypatch.setattr(its, "_open", lambda _: Database("shop", opened(database)._connection, outbox.dialect, close))
+    monkeypatch.setattr(
+        its, "_open", lambda _: OutboxDatabase("shop", opened(database)._connection, outbox.dialect, close)
+    )
     for number in range(2):
         commit(its, session, "jobs")
         eventually(lambda: outbox.queues() == [])
@@ -143,7 +145,7 @@ def test_it_goes_on_after_a_connection_that_cannot_be_closed(
 def test_nothing_waits_in_tables_that_are_gone(
     its: BackgroundRelay,
     broker: MemoryBroker,
-    outbox: Database,
+    outbox: OutboxDatabase,
     session: Any,
     mended: threading.Event,
     caplog: pytest.LogCaptureFixture,
@@ -160,7 +162,7 @@ def test_nothing_waits_in_tables_that_are_gone(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_signal_handler_interrupts_a_commit_anywhere(
-    broker: MemoryBroker, database: Server, outbox: Database
+    broker: MemoryBroker, database: Server, outbox: OutboxDatabase
 ) -> None:
     """It commits too, and then raises."""
 

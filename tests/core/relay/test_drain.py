@@ -11,7 +11,7 @@ from postroom.base.databases.dialect import dialect_of
 from postroom.base.wire.message import Message
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.outbox.connection import write
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay.drain import drain
 from postroom.errors import NotPublished, OutboxError, PublishUnknown
 from testbed.database import Database as Server
@@ -25,7 +25,7 @@ def numbers(broker: MemoryBroker) -> list[int]:
 
 
 def test_what_is_committed_leaves_in_order(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     first = queue_json_publish(jobs, 1, headers={"tenant": "ada", "n": 2, "x": 0.5, "on": True}, connection=session)
     queue_json_publish_many(jobs, range(2, 1500), connection=session)
@@ -45,7 +45,7 @@ def test_what_is_committed_leaves_in_order(
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_a_connection_waits_as_long_as_before(jobs: Queue[int], outbox: Database, session: Any) -> None:
+def test_a_connection_waits_as_long_as_before(jobs: Queue[int], outbox: OutboxDatabase, session: Any) -> None:
     """It may be a pool's, and go back to the application."""
     before = outbox.one("PRAGMA busy_timeout")
     queue_json_publish(jobs, 1, connection=session)
@@ -57,7 +57,7 @@ def test_a_connection_waits_as_long_as_before(jobs: Queue[int], outbox: Database
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_delay_begins_when_it_is_published(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish(jobs, 1, delay=3600, connection=session)
     queue_json_publish(jobs, 2, delay=0.001, connection=session)
@@ -73,7 +73,7 @@ def test_a_delay_begins_when_it_is_published(
 
 
 def test_a_cancelled_event_does_not_leave(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     """Whether it still waits in the outbox or is in the broker. One that is published again afterwards stays."""
     first = queue_json_publish(jobs, 1, delay=3600)
@@ -91,7 +91,7 @@ def test_a_cancelled_event_does_not_leave(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_clock_that_is_set_back_makes_no_delay_longer(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue_json_publish(jobs, 1, delay=60, connection=session)
     session.commit()
@@ -103,7 +103,7 @@ def test_a_clock_that_is_set_back_makes_no_delay_longer(
 
 
 def test_one_at_a_time_whoever_drains(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish_many(jobs, range(4000), connection=session)
     session.commit()
@@ -132,7 +132,7 @@ OF_REQUESTS = {
     "database", [pytest.param(kind, marks=getattr(pytest.mark, kind)) for kind in OF_REQUESTS], indirect=True
 )
 def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
-    jobs: Queue[int], database: Server, outbox: Database, session: Any
+    jobs: Queue[int], database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish(jobs, 1, connection=session)
     session.commit()
@@ -153,7 +153,7 @@ def test_limits_for_requests_end_neither_the_lock_nor_the_wait_for_it(
 
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
-def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Server, outbox: Database) -> None:
+def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Server, outbox: OutboxDatabase) -> None:
     """Not a sign that another process publishes the queue: nobody may."""
     second = opened(database)
     number = second.one("SELECT CONNECTION_ID()")
@@ -176,9 +176,9 @@ def test_a_wait_for_the_lock_that_somebody_ends_is_an_error(database: Server, ou
 
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
-def test_the_session_is_as_before_when_a_pool_gets_it_back(database: Server, outbox: Database) -> None:
+def test_the_session_is_as_before_when_a_pool_gets_it_back(database: Server, outbox: OutboxDatabase) -> None:
     connection = database.connect()
-    its = Database("shop", connection, dialect_of(connection), lambda: None)
+    its = OutboxDatabase("shop", connection, dialect_of(connection), lambda: None)
     its.do("SET SESSION wait_timeout = 1234, max_statement_time = 5")
     with its.locked("jobs", wait=False, silence=60):
         assert its.one("SELECT @@max_statement_time") == 0
@@ -191,7 +191,7 @@ def test_the_session_is_as_before_when_a_pool_gets_it_back(database: Server, out
 def test_what_the_broker_has_not_confirmed_stays(
     jobs: Queue[int],
     broker: MemoryBroker,
-    outbox: Database,
+    outbox: OutboxDatabase,
     session: Any,
     error: type[NotPublished],
     monkeypatch: pytest.MonkeyPatch,
@@ -224,7 +224,7 @@ REFUSE = {
 
 
 def test_what_the_database_does_not_delete_is_not_sent_again_and_again(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish_many(jobs, range(3), connection=session)
     session.commit()
@@ -249,7 +249,7 @@ def test_what_the_database_does_not_delete_is_not_sent_again_and_again(
     indirect=True,
 )
 def test_who_has_the_lock_and_says_nothing_loses_it(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     """As when its machine has lost the network, or stands still."""
     queue_json_publish(jobs, 1, connection=session)
@@ -270,7 +270,7 @@ def test_who_has_the_lock_and_says_nothing_loses_it(
 
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
 def test_no_transaction_that_goes_on_is_waited_for(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     """MariaDB would: for a list of numbers it reads the whole of a small table, and locks what it reads."""
     outbox.do("SET SESSION innodb_lock_wait_timeout = 1")
@@ -291,7 +291,7 @@ def test_no_transaction_that_goes_on_is_waited_for(
 @pytest.mark.parametrize("level", ["READ UNCOMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
 @pytest.mark.parametrize("database", [pytest.param("mariadb", marks=pytest.mark.mariadb)], indirect=True)
 def test_what_is_not_committed_stays_at_any_level(
-    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: Database, session: Any, level: str
+    jobs: Queue[int], broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, level: str
 ) -> None:
     outbox.do(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
     outbox.do("SET SESSION innodb_lock_wait_timeout = 1")
@@ -306,7 +306,7 @@ def test_what_is_not_committed_stays_at_any_level(
 
 
 def test_what_is_due_at_many_times_keeps_no_lock_for_long(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     for number in range(3):
         queue_json_publish(jobs, number, delay=number + 1, connection=session)
@@ -318,7 +318,7 @@ def test_what_is_due_at_many_times_keeps_no_lock_for_long(
 
 
 def test_queues_whose_names_differ_in_case_alone(
-    broker: MemoryBroker, database: Server, outbox: Database, session: Any
+    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     for number in range(3):
         write(session, "Mail" if number == 1 else "mail", [Message(f"n{number}", b"%d" % number, {}, 1.0)], 0)
@@ -334,7 +334,7 @@ def test_queues_whose_names_differ_in_case_alone(
     assert [message.id for message in broker.peek("Mail", 9)] == ["n1"]
 
 
-def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: Database, session: Any) -> None:
+def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any) -> None:
     for name in ("a", "b"):
         queue_json_publish(Queue(name, int), 1, connection=session)
     session.commit()
@@ -348,7 +348,7 @@ def test_queues_go_side_by_side(broker: MemoryBroker, database: Server, outbox: 
 
 
 @pytest.mark.parametrize("off", [-40, 40])
-def test_relays_tell_that_they_run(outbox: Database, session: Any, off: float) -> None:
+def test_relays_tell_that_they_run(outbox: OutboxDatabase, session: Any, off: float) -> None:
     outbox.beat("one:1")
     assert outbox.relays() == 1
     session.cursor().execute(f"UPDATE postroom_relay SET seen = seen + {off}")  # or a clock was set back since
@@ -364,7 +364,7 @@ def test_relays_tell_that_they_run(outbox: Database, session: Any, off: float) -
 
 
 def test_large_events_are_not_all_held_at_once(
-    jobs: Queue[int], broker: MemoryBroker, outbox: Database, session: Any
+    jobs: Queue[int], broker: MemoryBroker, outbox: OutboxDatabase, session: Any
 ) -> None:
     count = 20
     for number in range(count):
@@ -388,7 +388,7 @@ def test_a_database_without_the_tables(jobs: Queue[int], database: Server) -> No
     session.close()
 
 
-def test_a_lost_connection_is_told(database: Server, outbox: Database) -> None:
+def test_a_lost_connection_is_told(database: Server, outbox: OutboxDatabase) -> None:
     broken = opened(database)
     broken.close()
     with pytest.raises(OutboxError, match="the outbox in database 'shop': "):

@@ -11,7 +11,7 @@ import pytest
 
 from postroom import Queue, queue_json_publish, queue_json_publish_many
 from postroom.brokers.memory import MemoryBroker
-from postroom.core.outbox.database import Database
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.relay import relay
 from postroom.core.relay.sources import Source
 from postroom.errors import NotPublished, OutboxError
@@ -48,7 +48,7 @@ def relaying(*sources: Source) -> Iterator[None]:
 def source(database: Server) -> Source:
     """As the relay has it: what the driver raises is an OutboxError."""
 
-    def open_it() -> Database:
+    def open_it() -> OutboxDatabase:
         try:
             return opened(database)
         except Exception as error:
@@ -72,7 +72,7 @@ def bodies(broker: MemoryBroker, queue: str) -> list[bytes]:
 def test_what_is_wrong_with_one_queue_keeps_no_other(
     broker: MemoryBroker,
     database: Server,
-    outbox: Database,
+    outbox: OutboxDatabase,
     session: Any,
     caplog: pytest.LogCaptureFixture,
     meta: str,
@@ -92,7 +92,7 @@ def test_what_is_wrong_with_one_queue_keeps_no_other(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_row_that_another_program_has_written_as_text(
-    broker: MemoryBroker, database: Server, outbox: Database
+    broker: MemoryBroker, database: Server, outbox: OutboxDatabase
 ) -> None:
     outbox.do(
         """INSERT INTO postroom_outbox (queue, published, meta, body) VALUES ('a', 1, '{"id":"one"}', '"Zoë"')"""
@@ -103,7 +103,7 @@ def test_a_row_that_another_program_has_written_as_text(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_broker_that_takes_one_queue_only(
-    broker: MemoryBroker, database: Server, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue_json_publish(Queue("a", int), 1, connection=session)
     queue_json_publish_many(Queue("b", int), range(5000), connection=session)
@@ -125,7 +125,7 @@ def test_a_broker_that_takes_one_queue_only(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_one_that_takes_its_time_to_fail_keeps_no_other(
-    broker: MemoryBroker, database: Server, outbox: Database, session: Any, monkeypatch: pytest.MonkeyPatch
+    broker: MemoryBroker, database: Server, outbox: OutboxDatabase, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sick, well = Queue("a", int), Queue("b", int)
     publish, tried, over = MemoryBroker.publish, threading.Semaphore(0), threading.Event()
@@ -187,13 +187,13 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
     broker: MemoryBroker,
     jobs: Queue[int],
     database: Server,
-    outbox: Database,
+    outbox: OutboxDatabase,
     session: Any,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     answer = threading.Event()
 
-    def hangs() -> Database:
+    def hangs() -> OutboxDatabase:
         answer.wait()
         return opened(database)
 
@@ -207,7 +207,7 @@ def test_a_database_that_hangs_keeps_neither_the_others_nor_the_end(
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_mistake_ends_it(database: Server) -> None:
-    def fails() -> Database:
+    def fails() -> OutboxDatabase:
         raise ZeroDivisionError("a driver's mistake")
 
     end = threading.Event()
@@ -219,15 +219,15 @@ def test_a_mistake_ends_it(database: Server) -> None:
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("database", [pytest.param("postgres", marks=pytest.mark.postgres)], indirect=True)
 def test_a_replica_is_left_alone_until_it_is_the_primary(
-    broker: MemoryBroker, jobs: Queue[int], database: Server, outbox: Database, session: Any
+    broker: MemoryBroker, jobs: Queue[int], database: Server, outbox: OutboxDatabase, session: Any
 ) -> None:
     queue_json_publish(jobs, 1, connection=session)
     session.commit()
     name = database.django["NAME"]
     outbox.do(f'ALTER DATABASE "{name}" SET default_transaction_read_only = on')
-    looks: list[Database] = []
+    looks: list[OutboxDatabase] = []
 
-    def open_it() -> Database:
+    def open_it() -> OutboxDatabase:
         looks.append(opened(database))
         return looks[-1]
 

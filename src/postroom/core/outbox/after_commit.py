@@ -10,12 +10,11 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from postroom.base.databases.connections import IDLE, is_in_transaction
+
 from .rows import Transaction
 
 log = logging.getLogger("postroom")
-
-IDLE: Final = 0
-"""The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
 
 WATCH_TIMEOUT: Final = 30.0
 """Seconds for which the transaction of an async connection is watched."""
@@ -138,20 +137,3 @@ def _watch(connection: Any, is_open: Callable[[], bool], wakes: _Wakes) -> None:
 
     watched[key] = list(wakes)
     look()
-
-
-def is_in_transaction(connection: Any) -> bool | None:
-    """Returns whether a driver's connection is in a transaction, or None if the driver does not tell. It sends
-    nothing, and a closed connection is in none."""
-    if (pgconn := getattr(connection, "pgconn", None)) is not None:  # psycopg 3, whose ``info`` is slower
-        return bool(not connection.closed and pgconn.transaction_status != IDLE)
-    if hasattr(connection, "in_transaction"):  # SQLite
-        return bool(connection.in_transaction)
-    if hasattr(getattr(connection, "info", None), "transaction_status"):
-        return bool(not connection.closed and connection.info.transaction_status != IDLE)
-    if not hasattr(connection, "is_in_transaction"):
-        return None
-    try:
-        return bool(not connection.is_closed() and connection.is_in_transaction())
-    except sys.modules["asyncpg"].InterfaceError:  # it is back in its pool
-        return False

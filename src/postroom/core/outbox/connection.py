@@ -8,21 +8,18 @@ from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from postroom.base.databases.connections import row_count
-from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
+from postroom.base.databases.connections import is_in_transaction, row_count
+from postroom.base.databases.dialect import OWN_STATEMENT, SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from postroom.base.wire.message import Message
 from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
-from .after_commit import is_in_transaction, wake_after_commit
-from .rows import Transaction, insert, place_of
+from .after_commit import wake_after_commit
+from .rows import Transaction, insert
 
 T = TypeVar("T")
-
-OWN_STATEMENT: Final = "postroom_statement"
-"""The execution option by which listeners of SQLAlchemy recognise Postroom's own statements."""
 
 _AsyncExecute = Callable[[str, Sequence[Any]], Awaitable[int]]
 
@@ -172,13 +169,13 @@ def _of_driver(connection: Any) -> Transaction:
         finally:
             cursor.close()
 
-    return Transaction(place_of(drivers), dialect_of(drivers), execute, connection=connection)
+    return Transaction(ConnectionTarget.of(drivers), dialect_of(drivers), execute, connection=connection)
 
 
 def _of_async_driver(connection: Any) -> Transaction:
     """Returns a transaction whose ``execute`` is a placeholder, which ``_lend`` replaces."""
     return Transaction(
-        place_of(connection), Dialect("postgresql"), lambda *_: -1, connection=connection, is_async=True
+        ConnectionTarget.of(connection), Dialect("postgresql"), lambda *_: -1, connection=connection, is_async=True
     )
 
 
@@ -231,7 +228,7 @@ def _of_sqlalchemy(given: Any) -> Transaction | None:
             connection.begin()
         transaction = _of_driver(connection.connection)
     else:
-        place = place_of(drivers)
+        place = ConnectionTarget.of(drivers)
         if not place.database:
             place = ConnectionTarget(pool=(id(connection.engine), str(connection.engine.url)))
         transaction = Transaction(place, Dialect(vendor), execute, is_async=connection.dialect.is_async)

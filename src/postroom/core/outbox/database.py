@@ -11,19 +11,20 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from msgspec import Struct
 
-from postroom.base.databases import tables
-from postroom.base.databases.dialect import NOW, OUTBOX, RELAY, Dialect
+from postroom.base.databases.connections import set_for_now
+from postroom.base.databases.dialect import NOW, Dialect, dialect_of
+from postroom.base.databases.tables import OUTBOX, RELAY
 from postroom.base.system.threads import sleep
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
-from postroom.brokers.transactions import Transactions
+from postroom.brokers.transactions import ConnectionTarget, Transactions
 from postroom.errors import OutboxError
 
-from .rows import Row, place_of, row
+from .rows import Row, row
 
 DELETE_TIMEOUT = 60.0
 """Seconds for which the deletion of published rows waits for other transactions on SQLite."""
@@ -83,7 +84,7 @@ class Waiting(Struct, frozen=True):
         return max(0.0, time.time() - self.since)
 
 
-class Database:
+class OutboxDatabase:
     """One database that has an outbox. For one thread.
 
     ``connection`` is a DB-API connection that nobody else uses, in autocommit. ``close`` ends it. Every method raises
@@ -96,6 +97,26 @@ class Database:
         self._connection = connection
         self.dialect = dialect
         self._session: dict[str, str] = {}  # MariaDB's and MySQL's variables that were changed, with their old values
+
+    @classmethod
+    def open(cls, name: str, connect: Callable[[], Any]) -> Self:
+        """Opens an outbox on the DB-API connection that ``connect`` returns. Raises OutboxError."""
+        try:
+            connection = connect()
+            # A pool wraps the driver's connection (SQLAlchemy's raw_connection).
+            drivers = getattr(connection, "dbapi_connection", connection)
+            dialect = dialect_of(drivers)
+            restore = _to_autocommit(drivers, dialect)
+        except Exception as error:
+            raise OutboxError(f"{name} opened no connection to the outbox: {error}") from error
+
+        def close() -> None:
+            # A pool gets its connection back as the application expects it. It throws a broken one away.
+            with suppress(dialect.error):
+                restore()
+            connection.close()
+
+        return cls(name, connection, dialect, close)
 
     def close(self) -> None:
         """Closes the connection. An error is only logged, because the connection is unusable in any case."""
@@ -121,7 +142,7 @@ class Database:
     def has_broker(self, transactions: Transactions) -> bool:
         """Returns whether the broker's tables are in this database. Raises BrokerError."""
         return self.dialect.vendor == "postgresql" and transactions.reaches(
-            place_of(self._connection), lambda statement, values: len(self.do(statement, values))
+            ConnectionTarget.of(self._connection), lambda statement, values: len(self.do(statement, values))
         )
 
     def file(self) -> str:
@@ -134,10 +155,15 @@ class Database:
         """Returns whether this is an SQLite file in WAL mode on a mount where other containers cannot see the log."""
         return trouble(self.file()) != "" and self.one("PRAGMA journal_mode") == "wal"
 
+    def refuse_lost_log(self) -> None:
+        """Raises OutboxError if ``in_lost_log`` is true."""
+        if self.in_lost_log():
+            raise OutboxError(f"database {self.name!r}: {trouble(self.file())}")
+
     def create_tables(self) -> None:
         """Creates those of Postroom's tables that are missing."""
         with self._transaction("BEGIN") if self.dialect.vendor == "postgresql" else nullcontext():
-            tables.create(self.dialect.vendor, self.do)
+            self.dialect.create_tables(self.do)
 
     def queues(self) -> list[str]:
         # Each query jumps to the next queue in the index, however many rows there are.
@@ -332,6 +358,23 @@ class Database:
                 ) from error
             what = str(error).strip().partition("\n")[0]
             raise OutboxError(f"{where}: {what}") from error
+
+
+def _to_autocommit(connection: Any, dialect: Dialect) -> Callable[[], None]:
+    """Switches the connection to autocommit, and returns a function that restores it."""
+    if dialect.vendor == "sqlite":
+        # A pool for a database in memory has only one connection. With autocommit=False there always is a
+        # transaction.
+        if connection.in_transaction and getattr(connection, "autocommit", None) is not False:
+            raise OutboxError("it is in a transaction of the application's, which this would commit")
+        # From Python 3.12 on autocommit may count in place of isolation_level.
+        return set_for_now(connection, {"isolation_level": None, "autocommit": True})
+    if callable(connection.autocommit):  # MySQLdb's and PyMySQL's
+        before = connection.get_autocommit()
+        connection.autocommit(True)
+        return lambda: connection.autocommit(before)
+    # Prepared statements are turned off, because a pooler may run each transaction on another connection.
+    return set_for_now(connection, {"prepare_threshold": None, "autocommit": True})
 
 
 def _deletion(vendor: str, numbers: list[str]) -> str:

@@ -3,19 +3,16 @@
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future
 from contextlib import closing
 from contextvars import copy_context
-from functools import cache, partial
-from typing import Any, Final, Generic, TypeVar
+from functools import partial
+from typing import Any, Generic, TypeVar
 
+from postroom.base.databases.threads import transaction_threads
 from postroom.brokers.transactions import Execute
 
 T = TypeVar("T")
-
-MAX_THREADS: Final = 1000
-"""Each call has a connection, so their pool is the real limit. With fewer threads, as in the loop's default executor,
-calls that wait for a lock could occupy them all while the lock's holder needs one."""
 
 _Request = tuple[str, Sequence[Any], "Future[int]"]
 
@@ -88,9 +85,3 @@ class _Loan(Generic[T]):
             raise CancelledError
         put((statement, values, answer))
         return answer.result()
-
-
-@cache
-def transaction_threads(pid: int) -> ThreadPoolExecutor:
-    """Returns this process's threads for work that a task with an open transaction waits for."""
-    return ThreadPoolExecutor(MAX_THREADS, "postroom-transaction")

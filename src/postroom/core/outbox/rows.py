@@ -7,7 +7,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
-from postroom.base.databases.dialect import OUTBOX, Dialect
+from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.tables import OUTBOX
 from postroom.base.wire.message import Headers, Message
 from postroom.brokers.transactions import ConnectionTarget, Execute, Transactions
 from postroom.core.runtime.runtime import current
@@ -72,20 +73,6 @@ def described(queue: str, messages: Sequence[Message]) -> str:
 
 def described_cancellation(queue: str, event_id: str) -> str:
     return f"the cancellation of the event {event_id} of queue {queue!r}"
-
-
-def place_of(connection: Any) -> ConnectionTarget:
-    """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
-    address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
-    if address and login is not None:  # asyncpg has no public attributes for them
-        host, port = address if isinstance(address, tuple) else (address, 0)
-        superuser = getattr(connection.get_settings(), "is_superuser", None)
-        return ConnectionTarget(host, port, login.database, login.user, is_superuser=superuser == "on")
-    info: Any = getattr(connection, "info", None)
-    if not hasattr(info, "dbname"):
-        return ConnectionTarget()
-    superuser = info.parameter_status("is_superuser")
-    return ConnectionTarget(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
 
 
 def insert(transaction: Transaction, queue: str, messages: Sequence[Message], delay: float) -> int:

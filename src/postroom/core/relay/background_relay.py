@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
 from postroom.brokers import process_hooks
-from postroom.core.outbox.database import Database, MissingTables
+from postroom.core.outbox.database import MissingTables, OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
@@ -44,7 +44,7 @@ class BackgroundRelay:
     The public methods take no lock, because a signal handler that raises or commits may interrupt them.
     """
 
-    def __init__(self, open: Callable[[str], Database], wait: bool = True) -> None:
+    def __init__(self, open: Callable[[str], OutboxDatabase], wait: bool = True) -> None:
         self._open = open
         self._wait_for_others = wait
         self._thread = ServiceThread("postroom-outbox", self._do, lambda: None)
@@ -163,7 +163,7 @@ class BackgroundRelay:
         return not (self._attempts.failing(place) and any(map(self._attempts.failing, self._draining)))
 
     def _run(self) -> None:
-        databases: dict[str, Database] = {}
+        databases: dict[str, OutboxDatabase] = {}
         while (taken := self._next(databases)) is not None:
             place, sent = taken
             more = self._publish(place, databases)
@@ -176,7 +176,7 @@ class BackgroundRelay:
                     self._dirty[place] = sent + 1, last
                 self._notify()
 
-    def _next(self, databases: dict[str, Database]) -> tuple[OutboxQueue, int] | None:
+    def _next(self, databases: dict[str, OutboxDatabase]) -> tuple[OutboxQueue, int] | None:
         """Waits for a queue to drain. Returns it with the number of its latest put, whose rows the drain will see.
         Returns None, after closing the connections, if this thread is to end."""
         with self._changed:
@@ -202,7 +202,7 @@ class BackgroundRelay:
             self._notify()
             return None
 
-    def _publish(self, place: OutboxQueue, databases: dict[str, Database]) -> bool:
+    def _publish(self, place: OutboxQueue, databases: dict[str, OutboxDatabase]) -> bool:
         """Publishes one batch of a queue's oldest outbox rows. Returns whether to call it again, because more rows
         are likely to wait or a failure should be retried."""
         name, queue = place
@@ -227,15 +227,15 @@ class BackgroundRelay:
         return bool(more)
 
 
-def _close(databases: dict[str, Database]) -> None:
+def _close(databases: dict[str, OutboxDatabase]) -> None:
     while databases:
         databases.popitem()[1].close()
 
 
-def _open_in_application(name: str) -> Database:
+def _open_in_application(name: str) -> OutboxDatabase:
     application = current().database
     assert application is not None  # only its transactions put something here
-    database: Database = application.open_outbox(name)
+    database: OutboxDatabase = application.open_outbox(name)
     return database
 
 

@@ -8,7 +8,7 @@ from time import monotonic, time
 
 from postroom.base.policy.retry import outbox_delay
 from postroom.brokers.base import PUBLISH_WINDOW
-from postroom.core.outbox.database import MAX_WINDOW_BYTES, Database
+from postroom.core.outbox.database import MAX_WINDOW_BYTES, OutboxDatabase
 from postroom.core.outbox.rows import Row
 from postroom.core.publish.publish import deliver
 from postroom.core.runtime.runtime import broker, publish_timeout
@@ -25,7 +25,7 @@ Mark = tuple[str, int, str]
 """Identifies a row by its outbox, its number and its event's id."""
 
 
-def drain(database: Database, queue: str, wait: bool) -> bool | None:
+def drain(database: OutboxDatabase, queue: str, wait: bool) -> bool | None:
     """Publishes up to 1,000 of a queue's oldest rows, and deletes them. Returns whether more are likely to wait, or
     None if another process has the queue's lock and ``wait`` is not set.
 
@@ -46,7 +46,7 @@ def drain(database: Database, queue: str, wait: bool) -> bool | None:
     )
 
 
-def publish_rows(database: Database, rows: list[Row]) -> tuple[int, BrokerError | None]:
+def publish_rows(database: OutboxDatabase, rows: list[Row]) -> tuple[int, BrokerError | None]:
     """Publishes rows in order until ``publish_timeout`` is over, and deletes those that the broker has confirmed.
     Returns their number, and the error if there was one. Consecutive rows that are due in the same tenth of a second
     are published together. A row that cancels an event is carried out in its turn."""
@@ -90,7 +90,7 @@ def _due(row: Row) -> float:
     return ceil(row.meta.due * 10) / 10 if row.meta.due > max(time(), row.message.published) else 0.0
 
 
-def _delete(database: Database, confirmed: list[Row]) -> None:
+def _delete(database: OutboxDatabase, confirmed: list[Row]) -> None:
     try:
         database.delete([row.number for row in confirmed])
     except OutboxError:
@@ -102,7 +102,7 @@ def _delete(database: Database, confirmed: list[Row]) -> None:
         _undeleted.difference_update(_mark(database, row) for row in confirmed)
 
 
-def _mark(database: Database, row: Row) -> Mark:
+def _mark(database: OutboxDatabase, row: Row) -> Mark:
     return database.name, row.number, row.message.id
 
 

@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from postroom.base.databases.dialect import RESULTS
+from postroom.base.databases.tables import RESULTS
 
 
 @cache

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from postroom.base.databases.tables import TABLES, statements
+from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.tables import TABLES
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.databases("sqlite", "postgres", "mariadb")]
 
@@ -34,7 +35,7 @@ def described(table: str) -> Any:
 def test_a_table_is_the_same_as_that_of_the_migrations(table: str) -> None:
     copy = table.replace("postroom_", "copy_")
     with connection.cursor() as cursor:
-        for statement in statements(connection.vendor, [table]):
+        for statement in Dialect(connection.vendor).create_statements([table]):
             cursor.execute(statement.replace("postroom_", "copy_"))
         try:
             assert described(copy) == described(table)

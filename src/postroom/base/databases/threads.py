@@ -1,0 +1,15 @@
+"""The threads that block on behalf of a task that has a transaction open."""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from typing import Final
+
+MAX_THREADS: Final = 1000
+"""Each call has a connection, so their pool is the real limit. With fewer threads, as in the loop's default executor,
+calls that wait for a lock could occupy them all while the lock's holder needs one."""
+
+
+@cache
+def transaction_threads(pid: int) -> ThreadPoolExecutor:
+    """Returns this process's threads for work that a task with an open transaction waits for."""
+    return ThreadPoolExecutor(MAX_THREADS, "postroom-transaction")
