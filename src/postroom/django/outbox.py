@@ -16,11 +16,9 @@ from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
 from postroom.brokers.transactions import ConnectionTarget
 from postroom.core.outbox.database import MissingTables, OutboxDatabase
-from postroom.core.outbox.rows import Transaction, insert, insert_cancellation
-from postroom.core.publish.publish import surrounded
-from postroom.core.relay import background_relay
-from postroom.core.relay.drain import publish_rows
-from postroom.core.relay.in_order import cancel_in_order, publish_in_order
+from postroom.core.outbox.rows import Transaction
+from postroom.core.relay.background_relay import relay_of_process
+from postroom.core.relay.operations import QueueOperation
 from postroom.core.relay.sources import Source
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current, publish_timeout
@@ -67,40 +65,29 @@ def publish_in_transaction(queue: str, messages: Sequence[Message], delay: float
     If transactions are open on several databases, it uses that of ``using``, else that of ``default``, else the
     first. One that cannot write is passed over. Raises OutboxError if the database has no outbox.
     """
-    database_broker.follow()
-    alias = _alias_in_transaction(using)
-    if alias is not None:
-        surrounded(queue, messages, lambda: _write(alias, queue, messages, delay))
-    elif (read_only := _read_only_for_now(using)) is not None:
-        _on_commit(read_only, partial(_publish_at_once, queue, messages, delay), Uncommitted(queue, messages))
-    else:
-        _publish_at_once(queue, messages, delay)
-
-
-def _publish_at_once(queue: str, messages: Sequence[Message], delay: float) -> None:
-    _put_committed(queue)
-    publish_in_order(queue, messages, delay)
+    _carry_out(QueueOperation.publication(queue, messages, delay), using)
 
 
 def cancel_in_transaction(queue: str, event_id: str, running: bool) -> bool | None:
     """Cancels as ``Broker.cancel`` does. In a transaction it takes effect at the commit, and returns None."""
+    return _carry_out(QueueOperation.cancellation(queue, event_id, running), None)
+
+
+def _carry_out(operation: QueueOperation, using: str | None) -> bool | None:
     database_broker.follow()
-    alias = _alias_in_transaction(None)
+    alias = _alias_in_transaction(using)
     if alias is not None:
-        with _transaction(alias, queue) as transaction:
-            in_outbox = insert_cancellation(transaction, queue, event_id, running)
-        if in_outbox:
-            _in_outbox(alias, queue)
-        return None
-    if (read_only := _read_only_for_now(None)) is not None:
-        read_only.on_commit(partial(_cancel_at_once, queue, event_id, running))
-        return None
-    return _cancel_at_once(queue, event_id, running)
+        operation.join(partial(_write, alias, operation))
+    elif (read_only := _read_only_for_now(using)) is not None:
+        _on_commit(read_only, partial(_run_at_once, operation), operation.uncommitted())
+    else:
+        return _run_at_once(operation)
+    return None
 
 
-def _cancel_at_once(queue: str, event_id: str, running: bool) -> bool | None:
-    _put_committed(queue)
-    return cancel_in_order(queue, event_id, running)
+def _run_at_once(operation: QueueOperation) -> bool | None:
+    _put_committed(operation.queue)
+    return operation.run()
 
 
 def _alias_in_transaction(using: str | None) -> str | None:
@@ -157,15 +144,15 @@ def _belongs_to_test(connection: Any) -> bool:
     return bool(blocks) and blocks[-1]._from_testcase
 
 
-def _write(alias: str, queue: str, messages: Sequence[Message], delay: float) -> None:
-    with _transaction(alias, queue) as transaction:
-        published = insert(transaction, queue, messages, delay)
-    events = Uncommitted(queue, messages)
+def _write(alias: str, operation: QueueOperation) -> None:
+    with _transaction(alias, operation.queue) as transaction:
+        in_outbox = operation.write(transaction)
+    events = operation.uncommitted()
     if connections[alias].in_atomic_block:
         for wake in transaction.wakes:
             _on_commit(connections[alias], partial(wake), events)
-    if published < len(messages):
-        _in_outbox(alias, queue, events)
+    if in_outbox:
+        _in_outbox(alias, operation.queue, events)
 
 
 def _on_commit(connection: Any, callback: Callable[[], object], events: Uncommitted | None) -> None:
@@ -245,13 +232,13 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
         queues = [queue for (queue,) in cursor.fetchall()]
     until = time.monotonic() + publish_timeout()
     for queue in queues:
-        background_relay.of_process.put(alias, queue)
+        relay_of_process().put(alias, queue)
     for queue in queues:
-        background_relay.of_process.settle(queue, until - time.monotonic())
+        relay_of_process().settle(queue, until - time.monotonic())
     return True
 
 
-def _in_outbox(alias: str, queue: str, events: Uncommitted | None = None) -> None:
+def _in_outbox(alias: str, queue: str, events: Uncommitted | None) -> None:
     """Arranges that a background thread publishes this queue's outbox rows after the commit."""
     _written.places.add((alias, queue))
     connection = connections[alias]
@@ -284,28 +271,16 @@ def _put_committed(queue: str) -> None:
     for place in [each for each in _written.places if each[1] == queue]:
         if current().test_relay is None and not _in_transaction(connections[place[0]]):
             _written.places.discard(place)
-            background_relay.of_process.put(*place)
+            relay_of_process().put(*place)
 
 
 def _committed(alias: str, queue: str) -> None:
     _written.places.discard((alias, queue))
     if current().test_relay is not None or connections[alias].in_atomic_block:
         # Inside a test's transaction no other connection sees these rows.
-        _publish_here(alias, queue)
+        relay_of_process().publish_here(on_this_connection(alias), queue)
     else:
-        background_relay.of_process.put(alias, queue)
-
-
-def _publish_here(alias: str, queue: str) -> None:
-    database = on_this_connection(alias)
-    with _one_at_a_time:  # threads of a live server see the rows of one another
-        while rows := database.oldest(queue, 1000):
-            _, failed = publish_rows(database, rows)
-            if failed is not None:
-                raise failed
-
-
-_one_at_a_time = threading.RLock()
+        relay_of_process().put(alias, queue)
 
 
 def on_this_connection(alias: str) -> OutboxDatabase:

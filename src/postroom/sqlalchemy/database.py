@@ -16,9 +16,8 @@ from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, ResultsTable
 from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.outbox.rows import Transaction, described, described_cancellation, insert, insert_cancellation
-from postroom.core.publish.publish import deliver, surrounded
-from postroom.core.relay.in_order import cancel_in_order, publish_in_order
+from postroom.core.outbox.rows import Transaction
+from postroom.core.relay.operations import QueueOperation
 from postroom.core.relay.sources import Source
 from postroom.core.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
 from postroom.core.runtime.extension import Extension, Handler
@@ -135,42 +134,45 @@ class SQLAlchemyDatabase:
     def publish(self, queue: str, messages: Sequence[Message], delay: float, using: str | None) -> None:
         if using is not None:
             raise PostroomError("using= names a database of Django's; with SQLAlchemy pass connection=session")
-        uses = self._candidates(described(queue, messages))
+        operation = QueueOperation.publication(queue, messages, delay)
+        uses = self._candidates(operation.describe())
         asked = _joined_only_for_writes(queue, uses)
         if not any(map(_has_written, asked)):
             uses = [use for use in uses if use not in asked]
-        self._publish(uses, queue, messages, delay)
+        self._publish(uses, operation)
 
     async def apublish(self, queue: str, messages: Sequence[Message], delay: float) -> None:
-        uses = self._candidates(described(queue, messages))
+        operation = QueueOperation.publication(queue, messages, delay)
+        uses = self._candidates(operation.describe())
         asked = _joined_only_for_writes(queue, uses)
         if not any([await blocking.call_on_session(use.session(), partial(_has_written, use)) for use in asked]):
             uses = [use for use in uses if use not in asked]
-        publish = partial(self._publish, uses, queue, messages, delay)
+        publish = partial(self._publish, uses, operation)
         if uses and not current().extensions.select(Extension.around_publish):
             publish()  # to hold an event does not block, but middleware may
         else:
             await asyncio.to_thread(sessions.for_thread(publish, uses))
 
-    def _publish(self, uses: list[Use], queue: str, messages: Sequence[Message], delay: float) -> None:
+    def _publish(self, uses: list[Use], operation: QueueOperation) -> None:
         if not (uses := [use for use in uses if use.is_open]):
-            sessions.refuse_if_late(described(queue, messages))
-            blocking.call_blocking(partial(publish_in_order, queue, messages, delay))
-        elif messages:
-            write = partial(insert, queue=queue, messages=messages, delay=delay)
-            at_once = partial(publish_in_order, queue, messages, delay, deliver)
-            event = held.Held(described(queue, messages), write, at_once, self.binding, Uncommitted(queue, messages))
-            surrounded(queue, messages, partial(held.hold, uses, event))
+            sessions.refuse_if_late(operation.describe())
+            blocking.call_blocking(operation.run)
+        elif not operation.is_empty():
+            self._hold(uses, operation)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        name = described_cancellation(queue, event_id)
-        at_once, uses = partial(cancel_in_order, queue, event_id, running), self._candidates(name)
-        if not uses:
-            sessions.refuse_if_late(name)
-            return at_once()
-        write = partial(insert_cancellation, queue=queue, event_id=event_id, running=running)
-        held.hold(uses, held.Held(name, write, at_once, self.binding))
+        operation = QueueOperation.cancellation(queue, event_id, running)
+        if not (uses := self._candidates(operation.describe())):
+            sessions.refuse_if_late(operation.describe())
+            return operation.run()
+        self._hold(uses, operation)
         return None
+
+    def _hold(self, uses: list[Use], operation: QueueOperation) -> None:
+        its = held.Held(
+            operation.describe(), operation.write, operation.release, self.binding, operation.uncommitted()
+        )
+        operation.join(partial(held.hold, uses, its))
 
     def _candidates(self, what: str) -> list[Use]:
         uses = sessions.candidates(self.binding)

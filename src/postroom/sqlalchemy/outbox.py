@@ -11,7 +11,7 @@ from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, Dialect
 from postroom.base.databases.tables import OUTBOX
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction
-from postroom.core.relay import background_relay
+from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.relay.sources import Source
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, SettingsError
@@ -65,7 +65,7 @@ class Outbox:
             self._find_table(transaction)
         if queue not in queues and not self._binding.is_in_memory:
             queues.add(queue)
-            transaction.wakes.append(lambda: background_relay.of_process.put(NAME, queue))
+            transaction.wakes.append(lambda: relay_of_process().put(NAME, queue))
 
     def _find_table(self, transaction: Transaction) -> None:
         if transaction.dialect.vendor == "sqlite":

@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from postroom.core.outbox.after_commit import wake_now
+from postroom.core.outbox.after_commit import wake_after_session
 
 from . import event_sessions, held, internals
 from .blocking import call_blocking
@@ -148,7 +148,7 @@ def _after_transaction(session: Session, transaction: SessionTransaction) -> Non
     use.rollbacks += may_have_written or not (is_committed or closing)
     if is_committed:
         use.committed, use.committed_in = True, scope.get()
-        wake_now(session)  # so that the remaining events do not overtake those in the outbox
+        wake_after_session(session)  # so that the remaining events do not overtake those in the outbox
         if (publish := held.committed(use)) is not None:
             call_blocking(publish)
     elif not closing:

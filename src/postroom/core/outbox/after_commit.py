@@ -54,7 +54,7 @@ def wake_after_commit(transaction: Transaction) -> None:
         _wake(wakes)
 
 
-def wake_now(session: Any) -> None:
+def wake_after_session(session: Any) -> None:
     """Calls the wakes of a session that has committed, for a listener that may run before this module's."""
     _wake(session.info.get(_WAKES, []))
 
@@ -86,7 +86,7 @@ def _session_decided(session: Any) -> None:
 
 def _session_ended(session: Any, transaction: Any) -> None:
     if transaction.parent is None and _WAKES in session.info:
-        wake_now(session)
+        wake_after_session(session)
         while session.info[_WRITTEN]:
             log.warning("%s is discarded, because its session ended without a commit", session.info[_WRITTEN].pop(0))
 

@@ -11,11 +11,12 @@ from collections.abc import Callable
 
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
 from postroom.brokers import process_hooks
+from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.core.outbox.database import MissingTables, OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
-from .drain import Attempts, OutboxQueue, drain
+from .drain import Attempts, OutboxQueue, drain, publish_rows
 
 log = logging.getLogger("postroom")
 
@@ -41,7 +42,8 @@ class BackgroundRelay:
     A queue is stuck if its broker does not confirm, its lock is held, or its database hangs. A second thread then
     drains the other queues. Only one of the two threads retries queues that have failed.
 
-    The public methods take no lock, because a signal handler that raises or commits may interrupt them.
+    The public methods never take the lock of these threads, because a signal handler that raises or commits may
+    interrupt them.
     """
 
     def __init__(self, open: Callable[[str], OutboxDatabase], wait: bool = True) -> None:
@@ -50,6 +52,7 @@ class BackgroundRelay:
         self._thread = ServiceThread("postroom-outbox", self._do, lambda: None)
         self._committed: deque[OutboxQueue] = deque()  # and not yet in ``_dirty``
         self._awaited: list[tuple[Callable[[], bool], Gate, float]] = []  # condition, gate, deadline
+        self._publishing_here = threading.RLock()
         self._changed = threading.Condition(new_lock())  # guards all that follows
         self._dirty: dict[OutboxQueue, tuple[int, int]] = {}  # to be drained, with the first and last pending put
         self._draining: dict[OutboxQueue, float] = {}  # being drained, with the start time
@@ -62,6 +65,15 @@ class BackgroundRelay:
         """Schedules a drain of ``queue``, after rows for it were committed to the outbox ``name``."""
         self._committed.append((name, queue))
         self._thread.put(self._take_committed)
+
+    def publish_here(self, database: OutboxDatabase, queue: str) -> None:
+        """Drains ``queue`` on the calling thread instead, for rows that no other connection can see, as inside a
+        test's transaction. Raises BrokerError and OutboxError."""
+        with self._publishing_here:  # threads of a live server see the rows of one another
+            while rows := database.oldest(queue, PUBLISH_WINDOW):
+                _, failed = publish_rows(database, rows)
+                if failed is not None:
+                    raise failed
 
     def used(self) -> bool:
         """Returns whether ``put`` has ever been called."""
@@ -240,7 +252,11 @@ def _open_in_application(name: str) -> OutboxDatabase:
 
 
 of_process = BackgroundRelay(_open_in_application)
-"""The relay for the transactions of this process."""
+
+
+def relay_of_process() -> BackgroundRelay:
+    """Returns the relay for the transactions of this process. Do not keep it, because a fork replaces it."""
+    return of_process
 
 
 def _after_fork_in_child() -> None:

@@ -1,7 +1,7 @@
 """What Postroom needs from the application's database: to join a transaction, to record an id once, and to keep
 results.
 
-``postroom.django`` and ``postroom.sqlalchemy`` implement it. In other programs ``Runtime.database`` is None.
+The integrations with Django and SQLAlchemy implement it. In other programs ``Runtime.database`` is None.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
