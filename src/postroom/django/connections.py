@@ -29,8 +29,8 @@ from django.urls import set_script_prefix
 from postroom.base.databases import drivers
 from postroom.base.wire.event import Event
 from postroom.core.queues.middleware import ConsumeMiddleware
-from postroom.core.runtime import statements
 from postroom.core.runtime.extension import Handler
+from postroom.core.runtime.statements import StatementScope, StatementWatch
 
 from . import idle_connections
 from .wrapper_state import WrapperState
@@ -59,11 +59,11 @@ class FreshConnections(ConsumeMiddleware):
         return contextmanager(with_fresh_connections)("", ())
 
     def around_thread(self) -> AbstractContextManager[object]:
-        return _around_call(statements.call_on_thread())
+        return _around_call(StatementScope.for_thread())
 
 
 @contextmanager
-def _around_call(call: AbstractContextManager[None]) -> Iterator[None]:
+def _around_call(call: StatementScope) -> Iterator[None]:
     with call:
         yield from _on_this_thread()
 
@@ -214,7 +214,7 @@ class _EventThread:
                 thread = ThreadPoolExecutor(1)
             self._taken = thread, thread.submit(_begin, tenants)
         thread, use = self._taken
-        call = thread.submit(_call, use, statements.call_on_thread(), function)
+        call = thread.submit(_call, use, StatementScope.for_thread(), function)
         self._calls.append((call, task))
         return call
 
@@ -243,7 +243,7 @@ def _begin(tenants: _Tenants) -> "_Use":
     return use
 
 
-def _call(use: "Future[_Use]", call: AbstractContextManager[None], function: Callable[[], Any]) -> Any:
+def _call(use: "Future[_Use]", call: StatementScope, function: Callable[[], Any]) -> Any:
     with call:
         use.result().change_scope()
         try:
@@ -282,7 +282,7 @@ class _Use:
         self._held: set[str] = set()
         self._states: dict[str, WrapperState] = {}
         self._databases: dict[str, Any] = {}
-        self.watch: statements.Watch | None = None  # it begins with the first connection
+        self.watch: StatementWatch | None = None  # it begins with the first connection
         self.tenants: _Tenants = {}
         self.in_transaction = False
         _unfinished.latest = self
@@ -304,7 +304,7 @@ class _Use:
         if database.alias in self._held:
             return
         self._databases[database.alias] = database
-        self.watch = self.watch or statements.Watch(self._connections)
+        self.watch = self.watch or StatementWatch(self._connections)
         # A connection that Django does not keep would pay for this with each event. See ``idle_connections``.
         is_kept = database.settings_dict["CONN_MAX_AGE"] != 0 or database.settings_dict["OPTIONS"].get("pool")
         driver = database.connection
@@ -327,7 +327,7 @@ class _Use:
         """Passes the connections on to the current scope."""
         if self.watch is not None:
             self._end_watch()
-            self.watch = statements.Watch(self._connections)
+            self.watch = StatementWatch(self._connections)
 
     def end(self, succeeded: bool) -> None:
         self._end_watch()

@@ -9,7 +9,7 @@ from typing import TypeVar
 from sqlalchemy.orm import Session
 
 from postroom.base.databases.threads import transaction_threads
-from postroom.core.runtime import statements
+from postroom.core.runtime.statements import StatementScope
 
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet
@@ -31,7 +31,7 @@ def in_thread(act: Callable[[], T]) -> Awaitable[T]:
     """Starts a function on another thread, which goes on if the task is cancelled."""
     loop, threads = asyncio.get_running_loop(), transaction_threads(os.getpid())
     context = copy_context()
-    context.run(statements.scope.set, None)  # so its statements are not cancelled either
+    context.run(StatementScope.leave)  # so its statements are not cancelled either
     return asyncio.shield(loop.run_in_executor(threads, context.run, act))
 
 

@@ -22,7 +22,7 @@ from postroom.core.relay.sources import Source
 from postroom.core.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import current
-from postroom.core.runtime.statements import call_on_thread
+from postroom.core.runtime.statements import StatementScope
 from postroom.errors import DeclarationError, PostroomError, SettingsError
 from postroom.live.send import EVENTS
 
@@ -95,7 +95,7 @@ class _Sessions(Extension):
         event = event_sessions.running.get()
         if event is None:
             return nullcontext()
-        return _both(call_on_thread(), event.on_thread(sessions.scope.get()))
+        return _both(StatementScope.for_thread(), event.on_thread(sessions.scope.get()))
 
     def around_burial(self) -> AbstractContextManager[object]:
         return scopes.blocking_event()

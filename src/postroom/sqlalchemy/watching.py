@@ -15,7 +15,7 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from postroom.base.databases import drivers
-from postroom.core.runtime.statements import Watch, current_scope
+from postroom.core.runtime.statements import StatementScope, StatementWatch
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
 _WATCH: Final = "postroom.watch"
@@ -34,7 +34,7 @@ def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnec
     """Ends the watch of the previous use. The new one covers ``Engine.raw_connection``, the usual way to COPY."""
     if entry.record_info and (earlier := entry.record_info.pop(_WATCH, None)) is not None and earlier.end():
         raise DisconnectionError("a statement of an interrupted event was cancelled on this connection")
-    if current_scope() is not None:
+    if StatementScope.current() is not None:
         packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
         if packages & _LIBPQ_DRIVERS:
             _watch(proxy, drivers.PostgreSQL(connection))
@@ -42,7 +42,11 @@ def _taken(connection: Any, entry: ConnectionPoolEntry, proxy: PoolProxiedConnec
 
 def _connected(connection: Connection) -> None:
     """Runs ``check_client`` once in the life of a connection. Without a pool, that would be once for each use."""
-    if current_scope() is None or connection.dialect.name != "postgresql" or _CHECKS_CLIENT in connection.info:
+    if (
+        StatementScope.current() is None
+        or connection.dialect.name != "postgresql"
+        or _CHECKS_CLIENT in connection.info
+    ):
         return
     connection.info[_CHECKS_CLIENT] = True
     if isinstance(connection.engine.pool, NullPool | StaticPool | SingletonThreadPool) or connection.in_transaction():
@@ -56,7 +60,7 @@ def _connected(connection: Connection) -> None:
 
 
 def _executes(connection: Connection, *_: object) -> None:
-    proxy, scope = connection.connection, current_scope()
+    proxy, scope = connection.connection, StatementScope.current()
     if (notes := proxy.record_info) is None:  # it is detached
         return
     if (watch := notes.get(_WATCH)) is not None:
@@ -77,7 +81,7 @@ def _watch(proxy: PoolProxiedConnection, driver: drivers.DriverConnection) -> No
         return [driver] if (its := reference()) is not None and its.is_valid else []
 
     if proxy.record_info is not None:
-        proxy.record_info[_WATCH] = Watch(unless_returned)
+        proxy.record_info[_WATCH] = StatementWatch(unless_returned)
 
 
 def _driver_of(connection: Connection) -> drivers.DriverConnection | None:

@@ -1,11 +1,12 @@
 """Cancels the database statements of an event that is interrupted.
 
 A thread that waits for a database cannot be interrupted, and a server goes on with a statement that nobody awaits.
-So the integrations put a ``Watch`` on each connection that an event uses, and whatever interrupts the event cancels
-its ``Scope``. Only then is anything sent, and from another thread, because the database may not answer.
+So the integrations put a ``StatementWatch`` on each connection that an event uses, and whatever interrupts the event
+cancels its ``StatementScope``. Only then is anything sent, and from another thread, because the database may not
+answer.
 
 A request to cancel names a connection, not a statement, and it may arrive late. So the integrations hold back the
-next statement with ``Watch.wait``, and replace the connection if ``Watch.end`` says that a request was sent.
+next statement with the watch's ``wait``, and replace the connection if its ``end`` says that a request was sent.
 """
 
 import logging
@@ -13,10 +14,10 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
 from postroom.base.databases.drivers import DriverConnection
 from postroom.base.system import threads
@@ -28,29 +29,49 @@ REPEAT_INTERVAL: Final = 1.0
 MAX_DELAY: Final = 1.0
 """Seconds for which a worker is held back while its statement is being cancelled."""
 
-scope: Final[ContextVar["Scope | None"]] = ContextVar("postroom_statements", default=None)
+scope: Final[ContextVar["StatementScope | None"]] = ContextVar("postroom_statements", default=None)
 
 
 class _ThisThread(threading.local):
-    call: "Scope | None" = None
+    call: "StatementScope | None" = None
 
 
 _this_thread: Final = _ThisThread()
 
 
-def current_scope() -> "Scope | None":
-    """Returns the scope to which a statement belongs if it begins here, or None outside events."""
-    return _this_thread.call or scope.get()
+class StatementScope:
+    """The statements of an event. As a context manager, it surrounds a part of an event whose statements can be
+    cancelled separately. It has no constructor, because each event creates one and most never use it."""
 
-
-class Scope:
-    """The statements of an event. It has no constructor, because each event creates one and most never use it."""
-
-    outer: "tuple[Scope, ...]" = ()
+    outer: "tuple[StatementScope, ...]" = ()
     """The scopes of which this one is a part."""
 
+    @staticmethod
+    def current() -> "StatementScope | None":
+        """Returns the scope to which a statement belongs if it begins here, or None outside events."""
+        return _this_thread.call or scope.get()
+
+    @staticmethod
+    def for_thread() -> "StatementScope":
+        """Returns the scope of a call that a task hands to a thread. Create it in the task, and enter it on the
+        thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
+        return _Call()
+
+    @staticmethod
+    def leave() -> None:
+        """Takes the current context out of its event's scope, so that its statements are never cancelled."""
+        scope.set(None)
+
+    def __enter__(self) -> Self:
+        self.outer = _with_outer(scope.get())
+        self._token = scope.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        scope.reset(self._token)
+
     @property
-    def watches(self) -> "set[weakref.ref[Watch]]":
+    def watches(self) -> "set[weakref.ref[StatementWatch]]":
         return vars(self).setdefault("_watches", set())  # type: ignore[no-any-return]
 
     @property
@@ -72,40 +93,27 @@ class Scope:
         for watch in self._watches_in_use():
             watch.recover(until)
 
-    def _watches_in_use(self) -> "list[Watch]":
+    def _watches_in_use(self) -> "list[StatementWatch]":
         return [watch for reference in self.watches.copy() if (watch := reference()) is not None]
 
 
-class Part(Scope):
-    """Surrounds a part of an event whose statements can be cancelled separately."""
-
-    def __enter__(self) -> "Part":
-        self.outer = _with_outer(scope.get())
-        self._token = scope.set(self)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        scope.reset(self._token)
+Scope = StatementScope  # the executor and flows still use these names
+Part = StatementScope
 
 
-def call_on_thread() -> AbstractContextManager[None]:
-    """Returns a context manager for a call that a task hands to a thread. Create it in the task, and enter it on the
-    thread. No exception can interrupt such a call, so its statements are cancelled until it returns."""
-    return _Call()
-
-
-class _Call(Scope):
+class _Call(StatementScope):
     _is_running = False
     _is_abandoned = False
 
     def __init__(self) -> None:
         self.outer = _with_outer(scope.get())
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Self:
         self._previous, _this_thread.call = _this_thread.call, self
         self._is_running = True
         for each in self.outer:
             each.calls.add(self)
+        return self
 
     def __exit__(self, *_: object) -> None:
         self._is_running, _this_thread.call = False, self._previous
@@ -124,12 +132,12 @@ class _Call(Scope):
             threads.sleep(REPEAT_INTERVAL)
 
 
-class Watch:
+class StatementWatch:
     """Says that the statements on some connections belong to the current scope, until ``end`` is called or the watch
     is garbage. Any thread may call ``connections``, which returns those that are in use."""
 
     def __init__(self, connections: Callable[[], Iterable[DriverConnection]]) -> None:
-        self.scope = current_scope()
+        self.scope = StatementScope.current()
         self._scopes = _with_outer(self.scope)
         self._connections = connections
         self._thread = threading.get_ident()
@@ -192,7 +200,7 @@ class Watch:
                     connection.discard_results(until)
 
 
-def _with_outer(its: Scope | None) -> tuple[Scope, ...]:
+def _with_outer(its: StatementScope | None) -> tuple[StatementScope, ...]:
     return () if its is None else (its, *its.outer)
 
 
