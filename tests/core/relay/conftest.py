@@ -8,8 +8,7 @@ import pytest
 from postroom import Queue, configure
 from postroom.base.databases.dialect import dialect_of
 from postroom.brokers.memory import MemoryBroker
-from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.relay import sources
+from postroom.core.outbox.database import OutboxDatabase, _to_autocommit
 from postroom.core.runtime import runtime
 from testbed.database import Database as Server
 
@@ -37,7 +36,7 @@ def opened(server: Server) -> OutboxDatabase:
     """A connection of its own, in autocommit."""
     connection = server.connect()
     dialect = dialect_of(connection)
-    sources._to_autocommit(connection, dialect)
+    _to_autocommit(connection, dialect)
     return OutboxDatabase("shop", connection, dialect, connection.close)
 
 
