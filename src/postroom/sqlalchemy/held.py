@@ -26,8 +26,8 @@ from msgspec import Struct
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
+from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
-from postroom.brokers import process_hooks
 from postroom.core.outbox.connection import join
 from postroom.core.outbox.rows import Transaction
 from postroom.core.runtime.database import Uncommitted

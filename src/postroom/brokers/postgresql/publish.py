@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
+from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, sleep
-from postroom.brokers import process_hooks
 from postroom.brokers.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take

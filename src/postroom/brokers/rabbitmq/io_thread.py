@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.system import process_hooks
 from postroom.base.system.threads import Lock, new_lock, serve
-from postroom.brokers import process_hooks
 
 from .sender import Sender
 

@@ -28,8 +28,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, new_lock, sleep
-from postroom.brokers import mounts, process_hooks
+from postroom.brokers import mounts
 from postroom.errors import BrokerError
 
 from . import faults, schema

@@ -5,10 +5,10 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from postroom.base.system import process_hooks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers import process_hooks
 from postroom.brokers.pending import Pending
 from postroom.errors import BrokerError
 
