@@ -1,6 +1,16 @@
 """Everything Postroom raises. Each message says what happened, to which queue or event, and what to do."""
 
 from collections.abc import Sequence
+from typing import Final
+
+HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app postroom.django"
+"""The advice in errors of features that need the application's database."""
+
+NAME_THE_URL: Final = (
+    "A consumer needs its broker before any lifespan runs. So if a lifespan creates the engine, name the broker by "
+    'its URL, as in configure(broker="postgresql://user@host/database")'
+)
+"""The advice in errors about the broker ``database``."""
 
 
 class PostroomError(Exception):

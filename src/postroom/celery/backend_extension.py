@@ -10,9 +10,9 @@ from postroom.brokers.base import Broker
 from postroom.brokers.finding import Finding, problem
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.database import HOW_TO_GIVE
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import current
+from postroom.errors import HOW_TO_GIVE
 from postroom.extensions.results.results import results, results_beside
 
 from .chords import is_duplicate

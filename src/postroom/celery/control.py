@@ -19,7 +19,7 @@ from postroom.base.policy.report import WorkerReport
 from postroom.base.settings import CELERY_PREFIX
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.core.queues.discovery import celery_queue
-from postroom.core.relay import background_relay
+from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.runtime.runtime import broker, current, publish_timeout
 from postroom.operate.health.listing import in_broker
 
@@ -183,7 +183,7 @@ def _revoke(app: Celery, ids: list[Any], terminate: bool) -> dict[str, str]:
             send_task(queue, revocations.stand_in(body), 0, joins=True)
             (current().database or broker()).cancel(queue, task_id, False)
     for queue in queues(app):
-        background_relay.of_process.settle(queue, publish_timeout())  # the task may still be in the outbox
+        relay_of_process().settle(queue, publish_timeout())  # the task may still be in the outbox
         for task_id in wanted:
             if (found := broker().find(queue, task_id)) is not None and found.due > FAR:
                 send_task(queue, revocations.stand_in(found.body), 0, joins=False)

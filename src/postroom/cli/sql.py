@@ -6,9 +6,9 @@ after each upgrade of Postroom. It includes the broker's schema if the broker is
 
 from typing import Any
 
+from postroom.base.databases.dialect import SQLALCHEMY_VENDORS
 from postroom.base.settings import DJANGO
 from postroom.base.url import namespace_of
-from postroom.core.outbox.dialect import SQLALCHEMY_VENDORS
 from postroom.core.runtime.runtime import settings
 from postroom.operate.deploy.sql import statements
 from postroom.operate.import_application import load

@@ -4,7 +4,7 @@ from typing import Final
 
 from django.db import connections
 
-from postroom.core.runtime.database import ConnectionPool
+from postroom.base.databases.connections import ConnectionPool
 
 DEFAULT_SIZE: Final = 4  # psycopg's ``min_size``, which is the maximum too unless there is a ``max_size``
 

@@ -15,9 +15,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
+from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.url import in_namespace
 from postroom.brokers.base import Broker
-from postroom.brokers.transactions import ConnectionTarget, Transactions
+from postroom.brokers.transactions import Transactions
 from postroom.core.runtime.runtime import connect, current, override, settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.django_guard import in_a_test

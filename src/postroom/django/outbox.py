@@ -11,11 +11,11 @@ from typing import Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
-from postroom.base.databases.connections import row_count, set_for_now
+from postroom.base.databases.connections import ConnectionTarget, row_count, set_for_now
 from postroom.base.databases.dialect import Dialect
+from postroom.base.databases.tables import MissingTables
 from postroom.base.wire.message import Message
-from postroom.brokers.transactions import ConnectionTarget
-from postroom.core.outbox.database import MissingTables, OutboxDatabase
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction
 from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.relay.operations import QueueOperation

@@ -16,10 +16,10 @@ from postroom.core.queues.assign import Assignment
 from postroom.core.queues.discovery import NAME_THE_FACTORY
 from postroom.core.queues.signals import Drop, Retry
 from postroom.core.runtime.attempt import Attempt, running
-from postroom.core.runtime.database import HOW_TO_GIVE, ApplicationDatabase, Bridge, Inbox
+from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
 from postroom.core.runtime.runtime import current
-from postroom.errors import DeclarationError, PostroomError, SettingsError, Unsupported
+from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError, SettingsError, Unsupported
 
 log = logging.getLogger("postroom")
 

@@ -12,8 +12,8 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event, insert, ta
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
+from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.tables import OUTBOX
-from postroom.brokers.transactions import ConnectionTarget
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
 

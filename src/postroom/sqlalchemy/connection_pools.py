@@ -5,7 +5,7 @@ from typing import Final
 
 from sqlalchemy import QueuePool
 
-from postroom.core.runtime.database import ConnectionPool
+from postroom.base.databases.connections import ConnectionPool
 from postroom.errors import SettingsError
 
 from .binding import Binding

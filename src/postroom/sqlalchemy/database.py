@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from sqlalchemy.orm import Session
 
 from postroom.alembic import ignore_tables
+from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
@@ -19,11 +20,11 @@ from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction
 from postroom.core.relay.operations import QueueOperation
 from postroom.core.relay.sources import Source
-from postroom.core.runtime.database import NAME_THE_URL, Bridge, ConnectionPool, Inbox, Uncommitted
+from postroom.core.runtime.database import Bridge, Inbox, Uncommitted
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.statements import StatementScope
-from postroom.errors import DeclarationError, PostroomError, SettingsError
+from postroom.errors import NAME_THE_URL, DeclarationError, PostroomError, SettingsError
 from postroom.live.send import EVENTS
 
 from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions

@@ -28,7 +28,7 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
-from postroom.core.outbox.connection import join
+from postroom.core.outbox.connection import join_transaction
 from postroom.core.outbox.rows import Transaction
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current
@@ -161,7 +161,7 @@ def _has_place(session: Session, binding: Binding) -> bool:
 
 def _write(session: Session, use: Use) -> None:
     if any(each.written_in is None for each in _events_of(use)):
-        join(session, partial(write_into, use=use))
+        join_transaction(session, partial(write_into, use=use))
 
 
 def write_into(transaction: Transaction, use: Use) -> None:
@@ -361,7 +361,7 @@ def _write_to_outbox(events: list[Held]) -> bool:
     with suppress(PostroomError, SQLAlchemyError):  # the broker's error is raised instead
         if not (binding.is_in_memory or binding.is_broker):
             with binding.outbox_engine.begin() as connection:
-                join(connection, lambda transaction: [held.write(transaction) for held in events])
+                join_transaction(connection, lambda transaction: [held.write(transaction) for held in events])
             return True
     return False
 

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 
 from postroom.base.databases.dialect import Dialect, vendor_of
-from postroom.brokers.sqlite.schema import APPLICATION
+from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.errors import PostroomError
 
 from .writes import BOOKKEEPING
@@ -29,7 +29,7 @@ def create_tables(bind: Connection | Engine) -> None:
             "async with engine.begin() as connection: await connection.run_sync(create_tables)"
         )
     execute = partial(_execute, bind)
-    if bind.dialect.name == "sqlite" and execute("PRAGMA application_id")[0][0] == APPLICATION:
+    if bind.dialect.name == "sqlite" and execute("PRAGMA application_id")[0][0] == BROKER_FILE_ID:
         raise PostroomError(
             f"{bind.engine.url.database} is both the application's database and the broker, whose queues its "
             "transactions would lock: give the broker a file of its own, such as sqlite:///postroom.db"

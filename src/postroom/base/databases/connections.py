@@ -1,11 +1,54 @@
-"""Reads and sets the state of a driver's connection. No driver is imported here."""
+"""Describes the application's connections, and reads and sets their state. No driver is imported here."""
 
 import sys
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Final, Self
+
+from msgspec import Struct
 
 IDLE: Final = 0
 """The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
+
+Execute = Callable[[str, Sequence[Any]], int]
+"""Runs a statement with ``%s`` placeholders. Returns the number of rows that it has found or written."""
+
+
+class ConnectionTarget(Struct, frozen=True):
+    """The server and database of an application's connection. If the driver does not expose them, only ``pool`` is
+    set, to a value that is equal for connections to the same database.
+
+    ``user`` is the login. ``is_superuser`` follows SET ROLE, and is all that the server tells a driver about it."""
+
+    host: str = ""
+    port: int = 0
+    database: str = ""
+    user: str = ""
+    pool: Hashable = None
+    is_superuser: bool = False
+
+    @classmethod
+    def of(cls, connection: Any) -> Self:
+        """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
+        address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+        if address and login is not None:  # asyncpg has no public attributes for them
+            host, port = address if isinstance(address, tuple) else (address, 0)
+            superuser = getattr(connection.get_settings(), "is_superuser", None)
+            return cls(host, port, login.database, login.user, is_superuser=superuser == "on")
+        info: Any = getattr(connection, "info", None)
+        if not hasattr(info, "dbname"):
+            return cls()
+        superuser = info.parameter_status("is_superuser")
+        return cls(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
+
+
+class ConnectionPool(Struct, frozen=True, array_like=True):
+    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain workers,
+    of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
+
+    enough_for: int
+    shortage: str
+    for_plain: bool
+    for_async: bool
 
 
 def row_count(cursor: Any) -> int:

@@ -5,6 +5,8 @@ In a Django project, migrations create the same tables, and the models describe 
 
 from typing import Final
 
+from postroom.errors import OutboxError
+
 OUTBOX: Final = "postroom_outbox"
 RELAY: Final = "postroom_relay"
 INBOX: Final = "postroom_inbox"
@@ -45,3 +47,10 @@ INDEXES: Final = {
     RESULTS: {"postroom_results_expiring": "expires", "postroom_results_flows": "queue, state, at"},
 }
 TABLES: Final = tuple(COLUMNS)
+
+BROKER_FILE_ID: Final = 0x506F7374  # "Post"
+"""The ``application_id`` of the SQLite broker's file, which must not be given these tables."""
+
+
+class MissingTables(OutboxError):
+    """The database does not have the outbox's tables."""

@@ -18,11 +18,11 @@ from typing import Any, Final
 from msgspec import Struct
 from psycopg.conninfo import conninfo_to_dict
 
+from postroom.base.databases.connections import ConnectionTarget, Execute
 from postroom.base.wire.message import Message
 from postroom.brokers.questions import Cancelling
 from postroom.brokers.stream import is_stream
 from postroom.brokers.tables.columns import encoded
-from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.errors import BrokerError, OutboxError
 
 from . import cancellations

@@ -8,13 +8,14 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.base.system.disks import nearly_full
 from postroom.brokers import mounts
 from postroom.brokers.finding import Finding, Hazard, low_disk, no_writes, ok, problem, warning
 
 from . import faults
 from .connection import Handle
-from .schema import APPLICATION, NONE
+from .schema import NONE
 
 LARGE_LOG = 1 << 30
 CHECK_TIMEOUT = 10.0
@@ -161,5 +162,5 @@ def files_in(folder: Path) -> Iterator[Path]:
                 ((application,),) = connection.execute("PRAGMA application_id").fetchall()
         except sqlite3.Error:  # no database
             continue
-        if application == APPLICATION:
+        if application == BROKER_FILE_ID:
             yield file

@@ -27,6 +27,7 @@ import sqlite3
 import sys
 from typing import Final
 
+from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.brokers.tables import results
 from postroom.errors import BrokerError
 
@@ -47,7 +48,6 @@ GENERATION: Final = 1000
 """Old processes keep working with an upgraded file, because upgrades only add to the schema. An incompatible upgrade
 raises the version to the next multiple of this number, and old processes then refuse the file."""
 OLDEST_SQLITE: Final = (3, 26)
-APPLICATION: Final = 0x506F7374  # "Post": marks the file as ours
 
 TABLES: Final = (
     """
@@ -142,7 +142,7 @@ CREATE TABLE IF NOT EXISTS streams (
     'CREATE INDEX IF NOT EXISTS entries_of_stream ON streams (stream, "offset")',
     "CREATE UNIQUE INDEX IF NOT EXISTS ids_of_stream ON streams (stream, id)",
     *results.SQLITE,
-    f"PRAGMA application_id = {APPLICATION}",
+    f"PRAGMA application_id = {BROKER_FILE_ID}",
 )
 
 
@@ -181,14 +181,14 @@ def prepare(connection: sqlite3.Connection, path: str) -> None:
         connection.execute("PRAGMA checkpoint_fullfsync = 1")
     ((version,),) = connection.execute("PRAGMA user_version").fetchall()
     ((application,),) = connection.execute("PRAGMA application_id").fetchall()
-    if application == APPLICATION and version // GENERATION > VERSION // GENERATION:
+    if application == BROKER_FILE_ID and version // GENERATION > VERSION // GENERATION:
         raise BrokerError(
             f"{path} was made by a newer Postroom (its schema is {version}, this one knows {VERSION}): "
             f"upgrade Postroom here"
         )
-    if application != APPLICATION:
+    if application != BROKER_FILE_ID:
         _use_write_ahead_log(connection, path)
-    if application != APPLICATION or version < VERSION:
+    if application != BROKER_FILE_ID or version < VERSION:
         _make_tables(connection, path)
 
 
@@ -210,7 +210,7 @@ def _make_tables(connection: sqlite3.Connection, path: str) -> None:
         connection.execute("BEGIN IMMEDIATE")
         ((version,),) = connection.execute("PRAGMA user_version").fetchall()
         ((application,),) = connection.execute("PRAGMA application_id").fetchall()
-        if application != APPLICATION:
+        if application != BROKER_FILE_ID:
             _refuse_foreign(connection, path)
             version = 0
         for statement in TABLES:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy import prefetch
 from postroom.base.policy.blame import OVERDUE, how_it_ended
 from postroom.base.policy.main_thread import wants_main_thread
@@ -29,7 +30,6 @@ from postroom.core.executor.protocol import (
     Unable,
     Work,
 )
-from postroom.core.runtime.database import ConnectionPool
 
 from .blocked_loop import BLOCKS_LOOP, CHECK_INTERVAL, BlockedLoop
 from .choice import in_short

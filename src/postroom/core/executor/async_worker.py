@@ -11,7 +11,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.event import event_of
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extensions import entered
-from postroom.core.runtime.statements import Scope
+from postroom.core.runtime.statements import StatementScope
 from postroom.core.runtime.worker_loop import current_loop
 
 from .consume import Job, Opened, begin_part, end_part, items_of, marking_done
@@ -185,7 +185,7 @@ class WorkerTasks:
             self._waiting.extendleft([item for item, _, _ in half] for half in reversed(halves))
 
 
-def _cancel(task: "asyncio.Task[None]", statements: Scope) -> None:
+def _cancel(task: "asyncio.Task[None]", statements: StatementScope) -> None:
     if task.cancel():
         statements.cancel()
 

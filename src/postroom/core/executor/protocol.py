@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.verdict import FailedAttempt
 from postroom.base.settings import HistoryOptions
 from postroom.base.text.log_lines import LogStyle
@@ -25,7 +26,6 @@ from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
 from postroom.core.queues.schedule_times import Schedule
-from postroom.core.runtime.database import ConnectionPool
 from postroom.core.runtime.extension import ConsumerMoment, Prefork
 
 SOFT_LIMIT = signal.SIGURG

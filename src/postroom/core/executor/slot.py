@@ -36,13 +36,13 @@ class Slot:
         self.interrupt: Callable[[], None] = self._interrupt_thread
         self.stack: Callable[[], str] = lambda: stack.of_thread(self._thread)
         self._thread = threading.get_ident()
-        self.statements = statements.Scope()
+        self.statements = statements.StatementScope()
         self._unheeded: tuple[float, float] | None = None
 
     def begin(self) -> None:
         """Makes the database statements of the current context those of the next event or batch. An application
         without a database need not call it."""
-        self.statements = statements.Scope()
+        self.statements = statements.StatementScope()
         statements.scope.set(self.statements)
 
     def arm(self, place: int) -> None:

@@ -8,10 +8,9 @@ from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from postroom.base.databases.connections import is_in_transaction, row_count
+from postroom.base.databases.connections import ConnectionTarget, Execute, is_in_transaction, row_count
 from postroom.base.databases.dialect import OWN_STATEMENT, SQLALCHEMY_VENDORS, SUPPORTED, Dialect, dialect_of
 from postroom.base.wire.message import Message
-from postroom.brokers.transactions import ConnectionTarget, Execute
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
@@ -28,14 +27,14 @@ _uncommitted: Final[WeakKeyDictionary[Any, list[Uncommitted]]] = WeakKeyDictiona
 
 
 def write(connection: Any, queue: str, messages: Sequence[Message], delay: float) -> None:
-    """Writes the messages so that they are published when the caller commits. Raises the errors of ``join``."""
+    """Writes the messages so that they are published when the caller commits. Raises as ``join_transaction``."""
 
     def act(transaction: Transaction) -> None:
         insert(transaction, queue, messages, delay)
         if (its := _open_in_sqlalchemy(transaction)) is not None:
             _uncommitted.setdefault(its, []).append(Uncommitted(queue, messages))
 
-    join(connection, act)
+    join_transaction(connection, act)
 
 
 def uncommitted_in_sqlalchemy(event_id: str) -> Uncommitted | None:
@@ -52,7 +51,7 @@ def _open_in_sqlalchemy(transaction: Transaction) -> Any:
     return transaction.connection.get_transaction()
 
 
-def join(connection: Any, act: Callable[[Transaction], T]) -> T:
+def join_transaction(connection: Any, act: Callable[[Transaction], T]) -> T:
     """Calls ``act`` with the transaction of a DB-API connection, or of SQLAlchemy's Connection or Session.
     ``connection`` may also be the transaction that ``ajoin`` has passed on.
 
@@ -77,8 +76,8 @@ def join(connection: Any, act: Callable[[Transaction], T]) -> T:
 
 
 async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
-    """Calls ``act`` like ``join``, but on another thread, and also takes async connections. The statements run in
-    the calling task."""
+    """Calls ``act`` like ``join_transaction``, but on another thread, and also takes async connections. The
+    statements run in the calling task."""
     if _is_of(connection, "asyncpg", "Connection"):
         return await _lend(_of_async_driver(connection), partial(_on_asyncpg, connection), act)
     if _is_of(connection, "psycopg", "AsyncConnection"):
@@ -86,7 +85,7 @@ async def ajoin(connection: Any, act: Callable[[Transaction], T]) -> T:
     if _is_of(connection, "sqlalchemy.ext.asyncio", "async_scoped_session"):
         connection = connection()
     if _is_of(connection, "sqlalchemy.ext.asyncio", "AsyncSession", "AsyncConnection"):
-        result: T = await connection.run_sync(join, act)
+        result: T = await connection.run_sync(join_transaction, act)
         return result
     transaction = _of_sqlalchemy(connection) or _of_driver(connection)
     execute = transaction.execute

@@ -15,13 +15,13 @@ from typing import Any, Self
 
 from msgspec import Struct
 
-from postroom.base.databases.connections import set_for_now
+from postroom.base.databases.connections import ConnectionTarget, set_for_now
 from postroom.base.databases.dialect import NOW, Dialect, dialect_of
-from postroom.base.databases.tables import OUTBOX, RELAY
+from postroom.base.databases.tables import OUTBOX, RELAY, MissingTables
 from postroom.base.system.threads import sleep
 from postroom.brokers.mounts import trouble
 from postroom.brokers.sqlite.beside import share
-from postroom.brokers.transactions import ConnectionTarget, Transactions
+from postroom.brokers.transactions import Transactions
 from postroom.errors import OutboxError
 
 from .rows import Row, row
@@ -64,10 +64,6 @@ _LIMITS = (
     "max_execution_time",
 )
 """The timeouts that are turned off for the session on MariaDB. The last one is MySQL's."""
-
-
-class MissingTables(OutboxError):
-    """The database does not have the outbox's tables."""
 
 
 class Waiting(Struct, frozen=True):

@@ -9,8 +9,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from postroom.base.databases.connections import Execute
 from postroom.base.databases.threads import transaction_threads
-from postroom.brokers.transactions import Execute
 
 T = TypeVar("T")
 

@@ -7,10 +7,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct
 
+from postroom.base.databases.connections import ConnectionTarget, Execute
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import OUTBOX
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.transactions import ConnectionTarget, Execute, Transactions
+from postroom.brokers.transactions import Transactions
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError
 

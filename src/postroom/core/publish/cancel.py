@@ -57,10 +57,10 @@ async def acancel_event(
 def _cancel(request: CancelRequest) -> bool | None:
     queue, event_id, running = request.queue, request.event_id, request.running
     if request.connection is not None:
-        from postroom.core.outbox.connection import join  # only programs with an outbox need this
+        from postroom.core.outbox.connection import join_transaction  # only programs with an outbox need this
         from postroom.core.outbox.rows import insert_cancellation
 
-        join(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
+        join_transaction(request.connection, lambda its: insert_cancellation(its, queue, event_id, running))
         return None
     return (current().database or broker()).cancel(queue, event_id, running)
 

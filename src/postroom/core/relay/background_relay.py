@@ -9,10 +9,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from postroom.base.databases.tables import MissingTables
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
 from postroom.brokers.base import PUBLISH_WINDOW
-from postroom.core.outbox.database import MissingTables, OutboxDatabase
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from contextlib import closing, suppress
 
-from postroom.core.outbox.database import MissingTables
+from postroom.base.databases.tables import MissingTables
 from postroom.errors import PostroomError
 
 from .drain import drain

@@ -25,10 +25,10 @@ from postroom.base.settings import (
     names_database,
 )
 from postroom.base.url import checked_namespace, in_namespace
-from postroom.errors import SettingsError, did_you_mean
+from postroom.errors import NAME_THE_URL, SettingsError, did_you_mean
 
 from . import parent
-from .database import NAME_THE_URL, ApplicationDatabase
+from .database import ApplicationDatabase
 
 MAX_REPLACED: Final = 8
 _versions = itertools.count()

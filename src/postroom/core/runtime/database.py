@@ -6,23 +6,15 @@ The integrations with Django and SQLAlchemy implement it. In other programs ``Ru
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Final, Protocol, TypeVar
-
-from msgspec import Struct
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from postroom.base.wire.message import Message
 from postroom.brokers.base import ResultsTable
 
+if TYPE_CHECKING:  # ``import postroom`` does without it
+    from postroom.base.databases.connections import ConnectionPool
+
 T = TypeVar("T")
-
-HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app postroom.django"
-"""The advice in errors of features that need the application's database."""
-
-NAME_THE_URL: Final = (
-    "A consumer needs its broker before any lifespan runs. So if a lifespan creates the engine, name the broker by "
-    'its URL, as in configure(broker="postgresql://user@host/database")'
-)
-"""The advice in errors about the broker ``database``."""
 
 
 class Uncommitted:
@@ -33,16 +25,6 @@ class Uncommitted:
     def __init__(self, queue: str, messages: Sequence[Message]) -> None:
         self.queue = queue
         self.ids = [message.id for message in messages]
-
-
-class ConnectionPool(Struct, frozen=True, array_like=True):
-    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain workers,
-    of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
-
-    enough_for: int
-    shortage: str
-    for_plain: bool
-    for_async: bool
 
 
 class Inbox(Protocol):
@@ -140,7 +122,7 @@ class ApplicationDatabase(Protocol):
         """Returns the URL of a database that is the broker too, and whether it has been given another name, as by a
         test runner. ``using`` is empty for the default database. Raises SettingsError."""
 
-    def connection_pools(self) -> list[ConnectionPool]:
+    def connection_pools(self) -> "list[ConnectionPool]":
         """Returns the pools whose size is known, without connecting."""
 
     # Recording an id once, and keeping results

@@ -97,10 +97,6 @@ class StatementScope:
         return [watch for reference in self.watches.copy() if (watch := reference()) is not None]
 
 
-Scope = StatementScope  # the executor and flows still use these names
-Part = StatementScope
-
-
 class _Call(StatementScope):
     _is_running = False
     _is_abandoned = False

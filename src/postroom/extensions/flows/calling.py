@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
 from postroom.core.queues.signals import EventCancelled, TimeLimitReached
-from postroom.core.runtime import statements
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.runtime import current
+from postroom.core.runtime.statements import StatementScope
 from postroom.errors import PostroomError
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: fl
     step, which counts towards its ``max_attempts``. It also cancels the step's database statements."""
     import asyncio
 
-    with statements.Part() as its:
+    with StatementScope() as its:
         try:
             return await (act() if limit is None else _within(attempt, act, limit, its))
         except asyncio.CancelledError as error:
@@ -151,7 +151,7 @@ async def call_step(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: fl
             raise why or PostroomError(_CANCELLED) from error
 
 
-async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, its: statements.Scope) -> T:
+async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: float, its: StatementScope) -> T:
     """Raises TimeLimitReached after ``limit`` seconds. The consumer's own limit follows if the step goes on."""
     import asyncio
 
@@ -170,7 +170,7 @@ async def _within(attempt: Attempt, act: Callable[[], Awaitable[T]], limit: floa
         raise TimeLimitReached(f"over its limit of {limit:g} s") from error.__cause__
 
 
-def _expire(timeout: "asyncio.Timeout", its: statements.Scope) -> None:
+def _expire(timeout: "asyncio.Timeout", its: StatementScope) -> None:
     import asyncio
 
     timeout.reschedule(0)

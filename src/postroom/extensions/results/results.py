@@ -9,9 +9,8 @@ from msgspec import Struct, structs
 
 from postroom.brokers.base import UNLESS_LOCKED, Broker, ResultsTable
 from postroom.brokers.tables.results_thread import ResultsThread
-from postroom.core.runtime.database import HOW_TO_GIVE
 from postroom.core.runtime.runtime import broker, current
-from postroom.errors import Unsupported
+from postroom.errors import HOW_TO_GIVE, Unsupported
 
 from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 

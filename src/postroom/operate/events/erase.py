@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import counted
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
@@ -18,7 +19,6 @@ from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, ResultsTable, SweepAction
 from postroom.core.history.recorder import WRITE_INTERVAL
 from postroom.core.history.store import store_of
-from postroom.core.outbox.database import MissingTables
 from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.runtime import current, settings

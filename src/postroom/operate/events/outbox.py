@@ -7,9 +7,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from postroom.base.databases.tables import MissingTables
 from postroom.base.system.threads import in_background
 from postroom.brokers import mounts
-from postroom.core.outbox.database import MissingTables, Waiting
+from postroom.core.outbox.database import Waiting
 from postroom.core.relay.sources import Source
 from postroom.errors import OutboxError
 
