@@ -21,8 +21,8 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     It is idempotent. Raises PostroomError for an unsupported database, and SettingsError."""
     from alembic import op
 
+    from postroom.base.databases.dialect import vendor_of
     from postroom.base.url import checked_namespace, namespace_of
-    from postroom.core.outbox.dialect import vendor_of
     from postroom.core.runtime.runtime import settings
     from postroom.operate.deploy.sql import statements
 
@@ -53,12 +53,11 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
-    from postroom.brokers.postgresql.schema import is_table
-    from postroom.core.outbox.tables import TABLES
+    from postroom.operate.deploy.sql import is_own_table
 
     default = context.dialect.default_schema_name
     schema = schema or default
-    if name not in TABLES and not (context.dialect.name == "postgresql" and is_table(schema or "", name)):
+    if not is_own_table(context.dialect.name, schema or "", name):
         return False
     # If the application has a model for the table, autogenerate would propose to create a hidden one.
     return not any(

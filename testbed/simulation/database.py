@@ -10,9 +10,8 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
+from postroom.base.databases.dialect import Dialect
 from postroom.base.wire.message import Message
-from postroom.core.outbox import tables
-from postroom.core.outbox.dialect import Dialect
 from postroom.core.publish.publish import publish_now, surrounded
 from postroom.errors import DeclarationError
 from postroom.extensions.inbox.inbox import SQLInbox
@@ -33,7 +32,7 @@ class SimulatedDatabase:
         self._owner: Thread | None = None
         self._waiters = Waiters()
         self._at_commit: list[list[Callable[[], object]]] = []  # for the transaction and each of its savepoints
-        tables.create("sqlite", lambda statement: self._connection.execute(statement).fetchall())
+        Dialect("sqlite").create_tables(lambda statement: self._connection.execute(statement).fetchall())
 
     def execute(self, statement: str, values: Sequence[Any] = (), changes: bool = False) -> Any:
         """Returns the rows, or the number of rows that it ``changes``."""

@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from postroom.base.databases.tables import BROKER_FILE_ID
 from postroom.base.finding import Finding
 from postroom.base.problem import Problem
 from postroom.base.system.disks import nearly_full
@@ -16,7 +17,7 @@ from postroom.brokers.finding import low_disk, no_writes
 
 from . import faults
 from .connection import Handle
-from .schema import APPLICATION, NONE
+from .schema import NONE
 
 LARGE_LOG = 1 << 30
 CHECK_TIMEOUT = 10.0
@@ -171,5 +172,5 @@ def files_in(folder: Path) -> Iterator[Path]:
                 ((application,),) = connection.execute("PRAGMA application_id").fetchall()
         except sqlite3.Error:  # no database
             continue
-        if application == APPLICATION:
+        if application == BROKER_FILE_ID:
             yield file

@@ -9,13 +9,15 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from postroom.base.databases.tables import MissingTables
+from postroom.base.system import process_hooks
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
-from postroom.brokers import process_hooks
-from postroom.core.outbox.database import Database, MissingTables
+from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
-from .drain import Attempts, OutboxQueue, drain
+from .drain import Attempts, OutboxQueue, drain, publish_rows
 
 log = logging.getLogger("postroom")
 
@@ -41,15 +43,17 @@ class BackgroundRelay:
     A queue is stuck if its broker does not confirm, its lock is held, or its database hangs. A second thread then
     drains the other queues. Only one of the two threads retries queues that have failed.
 
-    The public methods take no lock, because a signal handler that raises or commits may interrupt them.
+    The public methods never take the lock of these threads, because a signal handler that raises or commits may
+    interrupt them.
     """
 
-    def __init__(self, open: Callable[[str], Database], wait: bool = True) -> None:
+    def __init__(self, open: Callable[[str], OutboxDatabase], wait: bool = True) -> None:
         self._open = open
         self._wait_for_others = wait
         self._thread = ServiceThread("postroom-outbox", self._do, lambda: None)
         self._committed: deque[OutboxQueue] = deque()  # and not yet in ``_dirty``
         self._awaited: list[tuple[Callable[[], bool], Gate, float]] = []  # condition, gate, deadline
+        self._publishing_here = threading.RLock()
         self._changed = threading.Condition(new_lock())  # guards all that follows
         self._dirty: dict[OutboxQueue, tuple[int, int]] = {}  # to be drained, with the first and last pending put
         self._draining: dict[OutboxQueue, float] = {}  # being drained, with the start time
@@ -62,6 +66,15 @@ class BackgroundRelay:
         """Schedules a drain of ``queue``, after rows for it were committed to the outbox ``name``."""
         self._committed.append((name, queue))
         self._thread.put(self._take_committed)
+
+    def publish_here(self, database: OutboxDatabase, queue: str) -> None:
+        """Drains ``queue`` on the calling thread instead, for rows that no other connection can see, as inside a
+        test's transaction. Raises BrokerError and OutboxError."""
+        with self._publishing_here:  # threads of a live server see the rows of one another
+            while rows := database.oldest(queue, PUBLISH_WINDOW):
+                _, failed = publish_rows(database, rows)
+                if failed is not None:
+                    raise failed
 
     def used(self) -> bool:
         """Returns whether ``put`` has ever been called."""
@@ -163,7 +176,7 @@ class BackgroundRelay:
         return not (self._attempts.failing(place) and any(map(self._attempts.failing, self._draining)))
 
     def _run(self) -> None:
-        databases: dict[str, Database] = {}
+        databases: dict[str, OutboxDatabase] = {}
         while (taken := self._next(databases)) is not None:
             place, sent = taken
             more = self._publish(place, databases)
@@ -176,7 +189,7 @@ class BackgroundRelay:
                     self._dirty[place] = sent + 1, last
                 self._notify()
 
-    def _next(self, databases: dict[str, Database]) -> tuple[OutboxQueue, int] | None:
+    def _next(self, databases: dict[str, OutboxDatabase]) -> tuple[OutboxQueue, int] | None:
         """Waits for a queue to drain. Returns it with the number of its latest put, whose rows the drain will see.
         Returns None, after closing the connections, if this thread is to end."""
         with self._changed:
@@ -202,7 +215,7 @@ class BackgroundRelay:
             self._notify()
             return None
 
-    def _publish(self, place: OutboxQueue, databases: dict[str, Database]) -> bool:
+    def _publish(self, place: OutboxQueue, databases: dict[str, OutboxDatabase]) -> bool:
         """Publishes one batch of a queue's oldest outbox rows. Returns whether to call it again, because more rows
         are likely to wait or a failure should be retried."""
         name, queue = place
@@ -227,20 +240,24 @@ class BackgroundRelay:
         return bool(more)
 
 
-def _close(databases: dict[str, Database]) -> None:
+def _close(databases: dict[str, OutboxDatabase]) -> None:
     while databases:
         databases.popitem()[1].close()
 
 
-def _open_in_application(name: str) -> Database:
+def _open_in_application(name: str) -> OutboxDatabase:
     application = current().database
     assert application is not None  # only its transactions put something here
-    database: Database = application.open_outbox(name)
+    database: OutboxDatabase = application.open_outbox(name)
     return database
 
 
 of_process = BackgroundRelay(_open_in_application)
-"""The relay for the transactions of this process."""
+
+
+def relay_of_process() -> BackgroundRelay:
+    """Returns the relay for the transactions of this process. Do not keep it, because a fork replaces it."""
+    return of_process
 
 
 def _after_fork_in_child() -> None:

@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
+from postroom.base.databases.tables import MissingTables
 from postroom.base.formatting import counted
 from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
@@ -17,7 +18,6 @@ from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQ
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
-from postroom.core.outbox.database import MissingTables
 from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.erasure import Erasure

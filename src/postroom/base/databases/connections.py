@@ -1,0 +1,95 @@
+"""Describes the application's connections, and reads and sets their state. No driver is imported here."""
+
+import sys
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Final, Self
+
+from msgspec import Struct
+
+IDLE: Final = 0
+"""The ``transaction_status`` of psycopg and psycopg2 outside a transaction."""
+
+Execute = Callable[[str, Sequence[Any]], int]
+"""Runs a statement with ``%s`` placeholders. Returns the number of rows that it has found or written."""
+
+
+class ConnectionTarget(Struct, frozen=True):
+    """The server and database of an application's connection. If the driver does not expose them, only ``pool`` is
+    set, to a value that is equal for connections to the same database.
+
+    ``user`` is the login. ``is_superuser`` follows SET ROLE, and is all that the server tells a driver about it."""
+
+    host: str = ""
+    port: int = 0
+    database: str = ""
+    user: str = ""
+    pool: Hashable = None
+    is_superuser: bool = False
+
+    @classmethod
+    def of(cls, connection: Any) -> Self:
+        """Returns the server, database and user of a connection to PostgreSQL. Empty for other drivers."""
+        address, login = getattr(connection, "_addr", None), getattr(connection, "_params", None)
+        if address and login is not None:  # asyncpg has no public attributes for them
+            host, port = address if isinstance(address, tuple) else (address, 0)
+            superuser = getattr(connection.get_settings(), "is_superuser", None)
+            return cls(host, port, login.database, login.user, is_superuser=superuser == "on")
+        info: Any = getattr(connection, "info", None)
+        if not hasattr(info, "dbname"):
+            return cls()
+        superuser = info.parameter_status("is_superuser")
+        return cls(info.host, info.port, info.dbname, info.user, is_superuser=superuser == "on")
+
+
+class ConnectionPool(Struct, frozen=True, array_like=True):
+    """A pool of database connections in one process. It is ``enough_for`` so many events at a time, of plain workers,
+    of async ones or of both. ``shortage`` tells users what happens with more events, and what to raise."""
+
+    enough_for: int
+    shortage: str
+    for_plain: bool
+    for_async: bool
+
+
+def row_count(cursor: Any) -> int:
+    """Returns the ``rowcount`` of a DB-API cursor's last statement.
+
+    In psycopg's pipeline mode it is -1 until the result is fetched, so this waits for the result, and raises the
+    statement's error. It does not synchronise the pipeline, which in autocommit would commit it."""
+    if cursor.rowcount < 0 and hasattr(cursor, "pgresult"):
+        try:
+            cursor.fetchone()
+        except Exception:
+            if cursor.rowcount < 0:  # otherwise the statement succeeded, and only has no rows to fetch
+                raise
+    return int(cursor.rowcount)
+
+
+def is_in_transaction(connection: Any) -> bool | None:
+    """Returns whether a driver's connection is in a transaction, or None if the driver does not tell. It sends
+    nothing, and a closed connection is in none."""
+    if (pgconn := getattr(connection, "pgconn", None)) is not None:  # psycopg 3, whose ``info`` is slower
+        return bool(not connection.closed and pgconn.transaction_status != IDLE)
+    if hasattr(connection, "in_transaction"):  # SQLite
+        return bool(connection.in_transaction)
+    if hasattr(getattr(connection, "info", None), "transaction_status"):
+        return bool(not connection.closed and connection.info.transaction_status != IDLE)
+    if not hasattr(connection, "is_in_transaction"):
+        return None
+    try:
+        return bool(not connection.is_closed() and connection.is_in_transaction())
+    except sys.modules["asyncpg"].InterfaceError:  # it is back in its pool
+        return False
+
+
+def set_for_now(connection: Any, attributes: dict[str, Any]) -> Callable[[], None]:
+    """Sets those attributes that this driver's connection has. Returns a function that undoes it."""
+    before = {name: getattr(connection, name) for name in attributes if hasattr(connection, name)}
+    for name in before:
+        setattr(connection, name, attributes[name])
+
+    def restore() -> None:
+        for name, value in reversed(before.items()):
+            setattr(connection, name, value)
+
+    return restore
