@@ -24,13 +24,13 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
     from postroom.base.databases.dialect import vendor_of
     from postroom.base.url import checked_namespace, namespace_of
     from postroom.core.runtime.runtime import settings
-    from postroom.operate.deploy.sql import statements
+    from postroom.operate.deploy import schema_statements
 
     if namespace is None:
         url = settings().broker
         namespace = namespace_of(url) if url.startswith("postgres") else settings().namespace or ""
     vendor = vendor_of(op.get_context().dialect.name)
-    for statement in statements(vendor, checked_namespace(namespace, "upgrade()") if broker else None, role):
+    for statement in schema_statements(vendor, checked_namespace(namespace, "upgrade()") if broker else None, role):
         op.execute(statement.replace(":", r"\:"))  # a colon would begin a parameter
 
 
@@ -53,7 +53,7 @@ def ignore_tables() -> None:
 
 
 def _is_hidden(context: Any, schema: str | None, name: str) -> bool:
-    from postroom.operate.deploy.sql import is_own_table
+    from postroom.operate.deploy import is_own_table
 
     default = context.dialect.default_schema_name
     schema = schema or default

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
+NAME_THE_FACTORY = "If the application has a factory, name it, as in --app shop:create_app"
+"""The advice in errors about something that an app factory may not have set up yet."""
 HOW_TO_GIVE: Final = "call postroom.sqlalchemy.bind() or install Django's app postroom.django"
 """The advice in errors of features that need the application's database."""
 

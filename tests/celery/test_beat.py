@@ -52,7 +52,7 @@ def test_a_crontab_has_celerys_meaning(site: Site) -> None:
         from postroom.core.queues import registry
         from postroom.core.runtime.runtime import current
         current().extensions.load_integrations()
-        schedule = registry.assignment("celery-beat.unlucky").schedule
+        schedule = registry.find_assignment("celery-beat.unlucky").schedule
         first = schedule.after(datetime(2027, 1, 1, tzinfo=UTC))
         print(json.dumps([str(first), str(schedule.after(first))]))
     """)

@@ -142,12 +142,12 @@ def test_an_entry_of_a_stream_is_part_of_the_transaction_too(shop: Shop) -> None
     said = shop.runs(
         """
 from postroom.core.runtime.runtime import broker
-from postroom.core.publish.publish import send
+from postroom.core.publish.publish import send_messages
 from postroom.base.wire.message import Message, new_id
 first = broker().newest("things.stream").message.id
 event = Message(new_id(), b"1", {}, 0.0)
 with transaction.atomic():
-    send("things.stream", [event], 0, True, None, None)
+    send_messages("things.stream", [event], 0, True, None, None)
     print(broker().newest("things.stream").message.id == first)
 print(broker().newest("things.stream").message.id == event.id)
 """

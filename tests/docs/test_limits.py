@@ -39,9 +39,9 @@ def expected() -> dict[str, list[float]]:
         ),
         "an event's id": [128, 255],  # see test_limits_without_a_constant
         "an event's name": of("base.wire.headers", "MAX_NAME_LENGTH"),
-        "a key": of("core.queues.queue", "MAX_KEY_BYTES"),
+        "a key": of("base.wire.message", "MAX_KEY_BYTES"),
         "waiting for another": of("brokers.rabbitmq.readers", "TIMEOUT"),
-        "a delay": of("core.publish.publish", "MAX_DELAY", unit=DAY),
+        "a delay": of("base.wire.message", "MAX_DELAY", unit=DAY),
         "the backoff": of("base.policy.retry", "MAX_BACKOFF", unit=HOUR),
         "a wait for newer code": of("base.policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),
         "an error and": of("core.queues.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),

@@ -27,8 +27,3 @@ class Finding(Struct, frozen=True):
     def problem(cls, about: str, what: str, remedy: str = "") -> Self:
         """Returns the finding that something does not work."""
         return cls("problem", about, what, remedy)
-
-    @property
-    def mend(self) -> str:
-        """The former name of ``remedy``."""
-        return self.remedy

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-    from .finding import Finding, Hazard
+    from postroom.base.finding import Finding
+    from postroom.base.problem import Problem
 
 A = TypeVar("A")
 
@@ -124,9 +125,6 @@ ResultsTable = Callable[[str, Sequence[Any], bool], Any]
 """Runs a statement with ``%s`` placeholders on the table ``results`` (see ``tables/results.py``). If the last
 argument is true, the statement changes rows: the call returns their number once the change is on disk. Otherwise it
 returns the rows found. Raises BrokerError."""
-
-UNLESS_LOCKED = "/* unless locked */"
-"""Ends a statement for a ``ResultsTable`` that may change nothing, instead of waiting for a locked row."""
 
 
 class Broker(ABC):
@@ -387,7 +385,7 @@ class Broker(ABC):
         check the queues. ``declared`` lists the application's queues. Changes nothing, and raises no
         PostroomError."""
 
-    def hazards(self) -> "list[Hazard]":
+    def hazards(self) -> "list[Problem]":
         """Returns what endangers the broker now, such as a full disk. It is called every few seconds, and changes
         no event. Raises BrokerError if the broker is unavailable."""
         return []

@@ -25,9 +25,3 @@ def no_writes(why: str, remedy: str = "postroom doctor") -> Problem:
     """Returns the problem of a broker that answers, but stores nothing."""
     what = f"it refuses writes, so events cannot be published: {why}"
     return Problem(Level.CRITICAL, CheckState.NO_WRITES, "broker", what, remedy)
-
-
-# Former names, until their last users have changed.
-Hazard = Problem
-ok, problem, warning = Finding.ok, Finding.problem, Finding.warning
-__all__ = ["Finding", "Hazard", "low_disk", "no_writes", "ok", "problem", "risk", "warning"]

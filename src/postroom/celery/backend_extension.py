@@ -5,9 +5,9 @@ from typing import Any
 
 from celery import Celery
 
+from postroom.base.finding import Finding
 from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import Finding, problem
 from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
@@ -41,4 +41,4 @@ class BackendExtension(Extension):
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         if broker is not None and results_beside(broker, CELERY_RESULTS) is None:
-            yield problem("result_backend", "RabbitMQ cannot keep the results of tasks", HOW_TO_GIVE)
+            yield Finding.problem("result_backend", "RabbitMQ cannot keep the results of tasks", HOW_TO_GIVE)

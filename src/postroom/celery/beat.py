@@ -20,9 +20,9 @@ from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
+from postroom.base.finding import Finding
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import Finding, ok, warning
 from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.schedule_times import Schedule, Tick, schedule_of
 from postroom.core.queues.signals import Drop
@@ -67,14 +67,16 @@ class Beat(Extension):
         self._accept = prepare_accept_content(app.conf.accept_content)
         if reason := _own_scheduler(app):
             what = f"Postroom leaves all of its entries to `celery beat`, because {reason}"
-            self._findings.append(warning("beat_schedule", what, "keep beat running, or remove that setting"))
+            self._findings.append(Finding.warning("beat_schedule", what, "keep beat running, or remove that setting"))
             return
         for name, entry in app.conf.beat_schedule.items():
             try:
                 self._declare(name, entry, _schedule(app, entry))
             except DeclarationError as error:
                 what = f"Postroom does not run its entry {name!r}, because {error}"
-                self._findings.append(warning("beat_schedule", what, "change the entry, or keep beat running"))
+                self._findings.append(
+                    Finding.warning("beat_schedule", what, "change the entry, or keep beat running")
+                )
                 self._others.append(entry)
                 if not _is_schedule(when := entry.get("schedule")):  # so `celery beat` cannot run it either
                     self._invalid.append(PlannedSchedule(_queue(name), repr(when), None, None, problem=str(error)))
@@ -93,7 +95,7 @@ class Beat(Extension):
     def check(self, queue: str) -> None:
         if queue == celery_queue(self._app.conf.task_default_queue):
             for finding in self._findings:
-                log.warning("%s: %s: %s", finding.about, finding.what, finding.mend)
+                log.warning("%s: %s: %s", finding.about, finding.what, finding.remedy)
 
     def schedules(self) -> list[PlannedSchedule]:
         """Returns the entries that nobody can run. The others are the schedules of their queues."""
@@ -103,7 +105,7 @@ class Beat(Extension):
         """Reports nothing to Django's checks, because a project may well keep ``celery beat``."""
         if broker is None:
             return []
-        return self._findings or [ok("beat_schedule", "the consumers run it, so `celery beat` is not needed")]
+        return self._findings or [Finding.ok("beat_schedule", "the consumers run it, so `celery beat` is not needed")]
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         if not self._entries or not queue.startswith(CELERY_PREFIX):

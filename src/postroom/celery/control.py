@@ -20,7 +20,7 @@ from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.brokers.base import EventState, MissingQueue
 from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.runtime.runtime import broker, current, settings
-from postroom.operate.health.listing import in_broker
+from postroom.operate.health import list_queues_in_broker
 
 from . import revocations
 from .message import TaskMessage, body_of, headers_of, properties_of
@@ -159,7 +159,7 @@ def queues(app: Celery) -> list[str]:
 
 
 def _reports(app: Celery) -> list[WorkerReport]:
-    return [report for state in in_broker(broker(), queues(app)).queues for report in state.reports]
+    return [report for state in list_queues_in_broker(broker(), queues(app)).queues for report in state.reports]
 
 
 def _nodes(app: Celery, command: Mapping[str, Any]) -> dict[str, Node]:

@@ -13,12 +13,12 @@ from celery.app.defaults import DEFAULTS
 from celery.app.task import Task
 from kombu.common import Broadcast
 
+from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker, Figures
-from postroom.brokers.finding import Finding, ok, problem, warning
-from postroom.core.queues import registry
+from postroom.core.queues.registry import assignments
 from postroom.core.runtime.extension import Extension
 
 from .queues import priorities
@@ -59,12 +59,12 @@ class Doctor(Extension):
         for check in (_connections, _worker, _tasks, _routing):
             for each in check(self._app):
                 if each.level == "problem":
-                    log.warning("%s: %s; to fix it: %s", each.about, each.what, each.mend)
+                    log.warning("%s: %s; to fix it: %s", each.about, each.what, each.remedy)
 
     def diagnose(self, broker: Broker | None) -> Iterator[Finding]:
         app = self._app
         tasks = [name for name in app.tasks if not name.startswith("celery.")]
-        yield ok(ABOUT, f"the application has {counted(len(tasks), 'task')}")
+        yield Finding.ok(ABOUT, f"the application has {counted(len(tasks), 'task')}")
         for check in (_connections, _worker, _tasks, _routing, _monitoring, _settings):
             yield from check(app)
         if broker is not None:
@@ -75,42 +75,48 @@ def _connections(app: Celery) -> Iterator[Finding]:
     url = app.conf.broker_write_url or "amqp://"
     first = url if isinstance(url, str) else url[0]
     if not first.startswith("postroom://"):
-        yield problem(
+        yield Finding.problem(
             ABOUT,
             f"its broker_url is {masked(first)}, so new tasks do not come to Postroom",
             'set it to "postroom://", also in the environment variable CELERY_BROKER_URL, which has precedence',
         )
     if str(app.conf.result_backend).startswith("rpc"):
         what = "the result backend rpc:// sends results through the broker, which postroom:// cannot do"
-        yield problem(ABOUT, what, 'set result_backend to "postroom://"')
+        yield Finding.problem(ABOUT, what, 'set result_backend to "postroom://"')
     if app.conf.task_protocol != 2:
-        yield problem(ABOUT, "tasks cannot be published in protocol 1", "remove the setting task_protocol")
+        yield Finding.problem(ABOUT, "tasks cannot be published in protocol 1", "remove the setting task_protocol")
     if app.conf.task_always_eager:
-        yield warning(ABOUT, "task_always_eager runs every task in its caller", "remove it, except in tests")
+        yield Finding.warning(ABOUT, "task_always_eager runs every task in its caller", "remove it, except in tests")
 
 
 def _worker(app: Celery) -> Iterator[Finding]:
     steps = [getattr(step, "__name__", str(step)) for kind in ("worker", "consumer") for step in app.steps[kind]]
     if steps:
-        yield problem(
+        yield Finding.problem(
             ABOUT,
             f"bootsteps do not run: {_some(steps)}",
             "use the signals worker_process_init and worker_process_shutdown; for a liveness probe, --health",
         )
     if commands := _control_commands():
         what = f"custom control commands are not carried out: {_some(commands)}"
-        yield problem(ABOUT, what, "make each a task")
+        yield Finding.problem(ABOUT, what, "make each a task")
     unsent = signals.heartbeat_sent, signals.task_unknown, signals.task_rejected
     if names := [each.name for each in unsent if each.receivers]:
         what = f"these signals have receivers, and are never sent: {_some(names)}"
-        yield problem(ABOUT, what, "use --health for a liveness probe, and on_buried for tasks that did not run")
+        yield Finding.problem(
+            ABOUT, what, "use --health for a liveness probe, and on_buried for tasks that did not run"
+        )
     if _is_set(app, "worker_consumer"):
-        yield problem(ABOUT, "the class in worker_consumer is not used", "move its work into signals, and remove it")
+        yield Finding.problem(
+            ABOUT, "the class in worker_consumer is not used", "move its work into signals, and remove it"
+        )
     if _is_set(app, "worker_autoscaler"):
-        yield warning(ABOUT, "there is no autoscaler", "give a fixed -c, and scale hosts by postroom_clear_seconds")
+        yield Finding.warning(
+            ABOUT, "there is no autoscaler", "give a fixed -c, and scale hosts by postroom_clear_seconds"
+        )
     if any(name in str(app.conf.worker_pool) for name in ("gevent", "eventlet")):
         what = f"worker_pool is {app.conf.worker_pool}, but tasks do not run in greenlets"
-        yield problem(ABOUT, what, "run them on threads, with --threads, or write them as async def")
+        yield Finding.problem(ABOUT, what, "run them on threads, with --threads, or write them as async def")
 
 
 def _control_commands() -> list[str]:
@@ -123,7 +129,7 @@ def _tasks(app: Celery) -> Iterator[Finding]:
     for part, advice in (("Request", "on_failure, or the signal task_failure"), ("Strategy", "before_start")):
         names = [name for name, task in app.tasks.items() if getattr(task, part) != getattr(Task, part)]
         if names:
-            yield problem(
+            yield Finding.problem(
                 ABOUT,
                 f"the custom {part} of these tasks is not used: {_some(names)}",
                 f"move its work into the task's {advice}; for celery-batches, use a BatchWorker",
@@ -137,19 +143,19 @@ def _routing(app: Celery) -> Iterator[Finding]:
         arguments |= {name for name in ("message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)}
         if isinstance(queue, Broadcast):
             what = f"no task can be published to the broadcast queue {queue.alias}"
-            yield problem(ABOUT, what, "give each host a queue of its own, and publish to each")
+            yield Finding.problem(ABOUT, what, "give each host a queue of its own, and publish to each")
         elif unknown := kinds - {"direct", "topic", "fanout"}:
             what = f"the queue {queue.name} has an exchange of the type {_some(list(unknown))}"
-            yield problem(ABOUT, what, "use direct, topic or fanout")
+            yield Finding.problem(ABOUT, what, "use direct, topic or fanout")
         elif arguments:
             what = f"the arguments of the queue {queue.name} have no effect: {_some(list(arguments))}"
-            yield warning(ABOUT, what, "give its tasks expires; a failed task is a dead letter anyway")
+            yield Finding.warning(ABOUT, what, "give its tasks expires; a failed task is a dead letter anyway")
     ranked = [name for name, task in app.tasks.items() if task.priority is not None]
     if ranked and priorities(app) == (None, False):
         what = f"without task_default_priority, only the priorities 1 and 2 overtake others: {_some(ranked)}"
-        yield warning(ABOUT, what, "set it to 5, and all lower numbers overtake tasks without a priority")
+        yield Finding.warning(ABOUT, what, "set it to 5, and all lower numbers overtake tasks without a priority")
     if app.conf.worker_direct:
-        yield problem(ABOUT, "worker_direct makes no queue for each host", "name one with -Q on each host")
+        yield Finding.problem(ABOUT, "worker_direct makes no queue for each host", "name one with -Q on each host")
 
 
 def _monitoring(app: Celery) -> Iterator[Finding]:
@@ -157,9 +163,9 @@ def _monitoring(app: Celery) -> Iterator[Finding]:
     signs += [f"{name} is installed" for name in ("flower", "django_celery_monitor") if find_spec(name)]
     if signs:
         what = f"Celery's events are not sent, so Flower and other monitors see nothing ({', '.join(signs)})"
-        yield warning(ABOUT, what, "use Postroom's dashboard and postroom metrics")
+        yield Finding.warning(ABOUT, what, "use Postroom's dashboard and postroom metrics")
     if readers := _redis_readers(app):
-        yield warning(
+        yield Finding.warning(
             ABOUT,
             f"these modules seem to read Celery's queues from Redis, where none is: {_some(readers)}",
             "use postroom.queue_figures; of a channel's client, only llen and ping work",
@@ -187,7 +193,7 @@ def _settings(app: Celery) -> Iterator[Finding]:
     for reason, settings in WITHOUT_EFFECT.items():
         if given := [name for name in settings if _is_set(app, name)]:
             what = f"these settings have no effect, because {reason}: {', '.join(given)}"
-            yield warning(ABOUT, what, "remove them when you no longer need the old broker")
+            yield Finding.warning(ABOUT, what, "remove them when you no longer need the old broker")
 
 
 def _is_set(app: Celery, name: str) -> bool:
@@ -197,9 +203,9 @@ def _is_set(app: Celery, name: str) -> bool:
 def _unnamed_queues(broker: Broker) -> Iterator[Finding]:
     """Finds the queues that only a call has named. ``process_queue --all`` does not consume them."""
     unnamed = [name for name in broker.queues() if name.startswith(CELERY_PREFIX)]
-    for name, figures in broker.all_figures([each for each in unnamed if each not in registry.assignments()]).items():
+    for name, figures in broker.all_figures([each for each in unnamed if each not in assignments()]).items():
         if isinstance(figures, Figures) and (figures.ready or figures.delayed) and not figures.consumers:
-            yield problem(
+            yield Finding.problem(
                 f"queue {name}",
                 f"{counted(figures.ready + (figures.delayed or 0), 'task')} waiting, and no consumer",
                 f"add it to task_queues, or run postroom process_queue -Q {name.removeprefix(CELERY_PREFIX)}",

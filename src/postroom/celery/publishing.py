@@ -11,7 +11,7 @@ from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.core.publish.publish import headers_of, message_of, seconds_of
+from postroom.core.publish.publish import delay_in_seconds, new_message
 from postroom.core.runtime.runtime import current
 
 from . import transactions
@@ -25,12 +25,11 @@ def publish_task(app: Celery, queue: str, message: Mapping[str, Any], outbox: bo
     headers, properties, declared = message["headers"], message["properties"], queue_of(queue)
     payload = pack(message["body"], message["content-type"], message["content-encoding"], headers, properties)
     urgent = is_urgent(app, properties.get("priority"))
-    ours = headers_of(declared, None, urgent=urgent, event_name=headers["task"][:MAX_NAME_LENGTH])
-    event = message_of(declared, payload, str(headers["id"]), ours)
+    event = new_message(declared, payload, str(headers["id"]), urgent=urgent, name=headers["task"][:MAX_NAME_LENGTH])
     eta = headers.get("eta")
     delay = max(0.0, maybe_make_aware(maybe_iso8601(eta)).timestamp() - time.time()) if eta else 0.0
     joins = outbox and current().database is not None and _joins(app, headers, properties)
-    transactions.send_task(declared.name, event, seconds_of(declared, delay), joins)
+    transactions.send_task(declared.name, event, delay_in_seconds(declared, delay), joins)
 
 
 def _joins(app: Celery, headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bool:

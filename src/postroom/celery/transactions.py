@@ -5,7 +5,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.wire.message import Message
-from postroom.core.publish.publish import send
+from postroom.core.publish.publish import send_messages
 from postroom.core.publish.uncommitted import uncommitted
 from postroom.core.runtime.database import Uncommitted
 from postroom.core.runtime.runtime import current
@@ -19,7 +19,7 @@ def send_task(queue: str, event: Message, delay: float, joins: bool) -> None:
     if joins and _is_django():
         _send_in_django(queue, event, delay)
     else:
-        send(queue, [event], delay, joins, None, None)
+        send_messages(queue, [event], delay, joins, None, None)
     if joins and (waiting := uncommitted(event.id)) is not None:
         _bodies[waiting] = event.body
 
@@ -37,7 +37,7 @@ def _send_in_django(queue: str, event: Message, delay: float) -> None:
 
     open_, with_outbox = transactions()
     joined = with_outbox[0] if with_outbox else None
-    send(queue, [event], delay, bool(with_outbox or not open_), joined and joined.alias, None)
+    send_messages(queue, [event], delay, bool(with_outbox or not open_), joined and joined.alias, None)
 
 
 def _is_django() -> bool:

@@ -18,7 +18,7 @@ from postroom.base.policy.checks import SEVERITY, Bounds, CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe, show
 from postroom.core.queues import registry
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate import load_application
 from postroom.operate.health import (
@@ -166,7 +166,7 @@ def _forbidden_file() -> str | None:
     """Returns advice if this user has no permission to use the SQLite file, and otherwise None."""
     from postroom.brokers.sqlite.faults import usable
 
-    file = connect(settings().broker).file
+    file = new_broker(settings().broker).file
     if file is None or usable(str(file)):
         return None
     try:

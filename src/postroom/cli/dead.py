@@ -14,9 +14,9 @@ import msgspec
 from postroom.base.formatting import count, counted, first_line, moment, named, payload, payload_fields
 from postroom.base.text.printable import json_line, safe, safe_lines, show
 from postroom.base.wire import headers as h
+from postroom.base.wire.letter import Letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker
-from postroom.core.queues.dead_letter import Letter
 from postroom.operate.events import (
     LetterChooser,
     choose_dead_letters,

@@ -11,7 +11,7 @@ from postroom.base.formatting import count, counted
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import json_line, safe, show
 from postroom.core.runtime.erasure import Erasure
-from postroom.operate.events.erase import NEVER_REACHED, erase
+from postroom.operate.events import NEVER_ERASED, erase_value
 
 from .app_and_broker import broker_for
 from .input import confirmed
@@ -32,14 +32,14 @@ def run(args: Any) -> int:
     broker, value = broker_for(args), Value(args.value)
     report = Erasure(broker, value, delete=False)
     if args.dry_run or not args.yes:
-        report = erase(broker, value, delete=False)
+        report = erase_value(broker, value, delete=False)
         if args.dry_run or not report.counts:
             return _show(report, args, "FOUND")
         show(_table(report, "FOUND"), file=sys.stderr)
         if not confirmed(f"Erase {counted(report.counts.total(), 'item')}, for good?", False):
             show("nothing was erased", file=sys.stderr)
             return 1
-    report = erase(broker, value, delete=True)
+    report = erase_value(broker, value, delete=True)
     args.reason = value.removed_from(args.reason)
     places = ", ".join(f"{count(number)} {place}" for place, number in report.counts.items())
     rest = ", but not everywhere" if report.left else ""
@@ -49,10 +49,10 @@ def run(args: Any) -> int:
 
 def _show(report: Erasure, args: Any, head: str) -> int:
     if args.json:
-        show(json_line({head.lower(): dict(report.counts), "left": report.left, "never_reached": NEVER_REACHED}))
+        show(json_line({head.lower(): dict(report.counts), "left": report.left, "never_reached": NEVER_ERASED}))
     else:
         show(_table(report, head) or f"nothing was {head.lower()}")
-        show("\n".join(["", *map(safe, report.left), NEVER_REACHED]))
+        show("\n".join(["", *map(safe, report.left), NEVER_ERASED]))
     return 1 if report.left else 0
 
 

@@ -14,9 +14,9 @@ from postroom.base.url import masked
 from postroom.brokers.base import Broker
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import PostroomError
-from postroom.operate.events.move import move
+from postroom.operate.events import move_events
 
 from .app_and_broker import broker_for
 from .output import Progress
@@ -45,13 +45,13 @@ def run(args: Any) -> None:
     )
     if url == current.broker:
         raise PostroomError(f"{masked(url)} is the broker in use: --from names the other one")
-    old = connect(url, None if in_database or masked(url) != url else current.secrets)
+    old = new_broker(url, None if in_database or masked(url) != url else current.secrets)
     if old.file is not None and not old.file.exists():
         raise PostroomError(f"there is no file {old.file}: correct the URL of --from")
     anything = False
     try:
         with Progress("events") as progress:
-            for moved in move(old, new, args.names, current.publish_timeout, progress):
+            for moved in move_events(old, new, args.names, current.publish_timeout, progress):
                 what = [f"the steps and results of {counted(moved.results)}"] if moved.results else []
                 if moved.events or moved.letters:
                     what.append(f"{counted(moved.events)} and {counted(moved.letters, 'dead letter')}")

@@ -106,11 +106,11 @@ def run(args: Any) -> int:
     if args.in_process:
         from postroom.core.consumer import in_process
         from postroom.core.executor import worker_log
-        from postroom.operate.import_application import load
+        from postroom.operate import load_application
 
         restore_python_path()
         workers_log = worker_log.log_to_stderr(style)
-        load(app)
+        load_application(app)
         workers_log.imported()
         return in_process.run(app, queues, flags, each, args.health, args.until_empty)
     import asyncio
@@ -128,6 +128,6 @@ def run(args: Any) -> int:
 
 
 async def _watch(*given: Any) -> None:
-    from postroom.operate.health.alerts import watch  # imported only if the setting alerts is used
+    from postroom.operate.health import send_alerts  # imported only if the setting alerts is used
 
-    await watch(*given)
+    await send_alerts(*given)

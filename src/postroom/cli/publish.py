@@ -44,7 +44,7 @@ def run(args: Any) -> None:
     """Prints the event's id, or the number of events. Stops at a bad line, after publishing the earlier ones."""
     broker = broker_for(args)
     if registry.queues():
-        declared = registry.queue(args.name)
+        declared = registry.find_queue(args.name)
     else:
         if broker.queues():
             require_queue(broker, args.name)

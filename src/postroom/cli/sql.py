@@ -11,7 +11,7 @@ from postroom.base.settings import DJANGO
 from postroom.base.url import namespace_of
 from postroom.core.runtime.runtime import settings
 from postroom.operate import load_application
-from postroom.operate.deploy.sql import statements
+from postroom.operate.deploy import schema_statements
 
 from .app_and_broker import settings_for
 from .errors import UsageError
@@ -40,5 +40,5 @@ def run(args: Any) -> None:
             "which database? The broker is not PostgreSQL: name the application with --app MODULE, or its database "
             "with --dialect"
         )
-    for statement in statements(SQLALCHEMY_VENDORS[args.dialect or "postgresql"], namespace, args.role):
+    for statement in schema_statements(SQLALCHEMY_VENDORS[args.dialect or "postgresql"], namespace, args.role):
         print(f"{statement};")

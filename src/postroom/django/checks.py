@@ -28,9 +28,9 @@ from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import DeclarationError, SettingsError
-from postroom.operate.events.outbox import read
-from postroom.operate.health.doctor import of_extensions, password_in_url, secrets_file
-from postroom.operate.import_application import what_and_where
+from postroom.operate import describe_import_error
+from postroom.operate.events import read_outbox
+from postroom.operate.health import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
 
 from . import manage
 from .inbox import Inbox
@@ -69,12 +69,14 @@ def _failed_imports(imports: Mapping[str, Callable[[], object]]) -> Iterator[Che
         except DeclarationError as error:
             yield Error(str(error), hint=hint, obj=place, id="postroom.E001")
         except (NameError, AttributeError, TypeError, SyntaxError) as error:
-            yield Error(f"It cannot be imported: {what_and_where(error)}", hint=hint, obj=place, id="postroom.E002")
+            yield Error(
+                f"It cannot be imported: {describe_import_error(error)}", hint=hint, obj=place, id="postroom.E002"
+            )
         except Exception as error:  # noqa: BLE001 - the application's own code may raise anything
             # A warning, because a web server's machine may lack what only workers need, such as a library. It must
             # still migrate and serve.
             yield Warning(
-                f"It cannot be imported here: {what_and_where(error)}",
+                f"It cannot be imported here: {describe_import_error(error)}",
                 hint="No worker starts on a machine where this fails: install or set what is missing there.",
                 obj=place,
                 id="postroom.W001",
@@ -271,7 +273,7 @@ def _unrelayed(alias: str) -> Iterator[CheckMessage]:
     used = {source.name: source.used for source in databases()}
     if alias not in used:
         return
-    outbox = read(Source(alias, lambda: on_this_connection(alias), used[alias]))
+    outbox = read_outbox(Source(alias, lambda: on_this_connection(alias), used[alias]))
     if outbox is not None and unrelayed(outbox.age(), outbox.relays):
         waiting = sum(each.depth for each in outbox.waiting.values())
         yield Warning(
@@ -290,10 +292,10 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
     current = settings()
     broker = new_broker(current.broker)
     risks = [
-        (id, finding.what, finding.mend)
+        (id, finding.what, finding.remedy)
         for id, finding in (
-            ("postroom.W006", password_in_url(current)),
-            ("postroom.W007", secrets_file(current)),
+            ("postroom.W006", diagnose_password_in_url(current)),
+            ("postroom.W007", diagnose_secrets_file(current)),
             *broker.risks(),
         )
         if finding is not None
@@ -305,6 +307,6 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
             risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
             break
     runtime.current().extensions.load_integrations()
-    findings = [each for each in of_extensions(None) if each.level != "ok"]
-    risks += [("postroom.W014", f"{each.about}: {each.what}", each.mend) for each in findings]
+    findings = [each for each in diagnose_extensions(None) if each.level != "ok"]
+    risks += [("postroom.W014", f"{each.about}: {each.what}", each.remedy) for each in findings]
     return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]

@@ -19,7 +19,7 @@ from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.url import in_namespace
 from postroom.brokers.base import Broker
 from postroom.brokers.transactions import Transactions
-from postroom.core.runtime.runtime import connect, current, override, settings
+from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.extensions.django_guard import in_a_test
 
@@ -109,7 +109,7 @@ def follow() -> None:
     for its_alias, where in list(_used.items()):
         if _where(its_alias) != where:
             _used.clear()
-            override()  # tells that settings have changed
+            current().configuration.override({})  # tells that settings have changed
 
 
 def transactions_for(its_alias: str, place: ConnectionTarget) -> Transactions | None:
@@ -133,7 +133,7 @@ def _broker_at(its_alias: str, place: ConnectionTarget) -> Broker:
         there = {"host": place.host, "port": place.port, "dbname": place.database}
         return in_namespace(_url(connections[its_alias], there), namespace)
 
-    return connect(url(), current_url=url)
+    return new_broker(url(), current_url=url)
 
 
 def _close_elsewhere() -> None:
@@ -162,7 +162,7 @@ def make_tables(using: str, **kwargs: Any) -> None:
     the database after a test that commits, so a test database's queues are emptied here."""
     if using != alias():
         return
-    broker = connect(settings().broker)
+    broker = new_broker(settings().broker)
     try:
         queues = broker.queues()  # the first use makes them
         if _is_test_database(using):

@@ -21,7 +21,7 @@ from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.relay.operations import QueueOperation
 from postroom.core.relay.sources import Source
 from postroom.core.runtime.database import Uncommitted
-from postroom.core.runtime.runtime import current, publish_timeout
+from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
 
 from . import database_broker
@@ -230,7 +230,7 @@ def _publish_leftovers(alias: str, place: ConnectionTarget) -> bool:
             return may_read is None or role == (connection.settings_dict["OPTIONS"].get("assume_role") or login)
         cursor.execute("SELECT DISTINCT queue FROM postroom_outbox")
         queues = [queue for (queue,) in cursor.fetchall()]
-    until = time.monotonic() + publish_timeout()
+    until = time.monotonic() + current().configuration.publish_timeout()
     for queue in queues:
         relay_of_process().put(alias, queue)
     for queue in queues:

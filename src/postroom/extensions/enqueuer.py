@@ -5,9 +5,10 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, TypedDict, Unpack
 
+from postroom.base.system.annotations import coroutine_function
 from postroom.base.text.guesses import METHODS, argument_hint, no_method, option_hint
 from postroom.base.wire.message import Header
-from postroom.core.publish.at_call import coroutine_function, in_callers_transaction
+from postroom.core.publish.at_call import in_callers_transaction
 from postroom.core.publish.publish import (
     aqueue_json_publish,
     aqueue_json_publish_many,

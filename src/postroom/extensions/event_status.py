@@ -3,13 +3,13 @@
 from contextlib import suppress
 from typing import Any, Literal
 
+from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.brokers.base import EventState, MissingQueue
-from postroom.core.publish.publish import refuse_on_a_loop
 from postroom.core.queues.queue import Queue, QueueLike
 from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.runtime import broker, current

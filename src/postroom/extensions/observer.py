@@ -4,9 +4,10 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
+from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.publish.at_call import joins_at_call
 from postroom.core.publish.cancel import acancel_event, cancel_event
-from postroom.core.publish.publish import refuse_async, refuse_on_a_loop
+from postroom.core.publish.publish import refuse_async
 from postroom.core.queues.queue import Queue
 
 if TYPE_CHECKING:

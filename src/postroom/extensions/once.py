@@ -11,15 +11,14 @@ from msgspec import structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, id_for_job
-from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.discovery import NAME_THE_FACTORY
+from postroom.core.queues.registry import assignments
 from postroom.core.queues.signals import Drop, Retry
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler
 from postroom.core.runtime.runtime import current
-from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError, SettingsError, Unsupported
+from postroom.errors import HOW_TO_GIVE, NAME_THE_FACTORY, DeclarationError, PostroomError, SettingsError, Unsupported
 
 log = logging.getLogger("postroom")
 
@@ -42,7 +41,7 @@ class Once(Extension):
 
     def wrap(self, queue: str, handler: Handler) -> Handler:
         """Runs the worker in a transaction that records its events. Raises PostroomError if the table is missing."""
-        bridge, assignment = _bridge(queue), registry.assignments()[queue]
+        bridge, assignment = _bridge(queue), assignments()[queue]
         self._assignments[queue] = assignment
         inbox = self._inboxes[queue] = _inbox(queue)
         inbox.start()
@@ -109,16 +108,16 @@ class Once(Extension):
 
 def _is_once_for_certain(request: CancelRequest) -> bool:
     """On a shared queue the caller must have named a job that is ``once=True``."""
-    jobs = registry.assignments()[request.queue].jobs
+    jobs = assignments()[request.queue].jobs
     return not jobs or (request.job in jobs and jobs[request.job].options.once)
 
 
 def _inbox(queue: str) -> Inbox:
-    return _database(queue).inbox(queue, registry.assignments()[queue].options.using)
+    return _database(queue).inbox(queue, assignments()[queue].options.using)
 
 
 def _bridge(queue: str) -> Bridge | None:
-    is_async = registry.assignments()[queue].kind.is_async
+    is_async = assignments()[queue].kind.is_async
     return _database(queue).bridge(f"the async worker of queue {queue!r}") if is_async else None
 
 

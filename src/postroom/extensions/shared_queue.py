@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from postroom.base.system.annotations import name_after
 from postroom.base.wire import headers as h
 from postroom.core.queues.assign import Assignment, AssignQueue
-from postroom.core.queues.declaring import name_after
 from postroom.core.queues.queue import Queue, QueueOptions
 from postroom.core.runtime.attempt import current_attempt
 from postroom.core.runtime.runtime import current

@@ -6,10 +6,11 @@ from functools import cache
 from itertools import accumulate
 from typing import Any, Final
 
+from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
 from postroom.core.publish.at_call import joins_at_call
-from postroom.core.publish.publish import asend_messages, refuse_async, refuse_on_a_loop, send_messages
+from postroom.core.publish.publish import asend_messages, refuse_async, send_messages
 from postroom.errors import PostroomError, WrongPayload
 
 EVENTS: Final = "live.stream"

@@ -26,8 +26,3 @@ def describe_import_error(error: Exception) -> str:
     # Skip the frames of the import system.
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "importlib" not in frame.filename]
     return f"{what} ({frames[-1].filename}, line {frames[-1].lineno})" if frames else what
-
-
-# Former names, until their last users have changed.
-load = load_application
-what_and_where = describe_import_error

@@ -38,7 +38,3 @@ OVERDUE_REMEDY = "postroom process_queue runs them; postroom cancel deletes one"
 def describe_overdue(count: int) -> str:
     """Returns a sentence about events that came due while their queue did not exist."""
     return f"{counted(count)} came due while it did not exist, and wait for it and its consumer"
-
-
-# Former names, until their last users have changed.
-known = known_queues

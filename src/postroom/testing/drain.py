@@ -8,6 +8,7 @@ from contextlib import closing
 from msgspec import structs
 
 from postroom.base.policy.verdict import FailureKind, Moment
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.brokers.memory import MemoryBroker, QueuedEvent
 from postroom.brokers.session import Delivery
 from postroom.core.consumer.in_flight import InFlightEvent
@@ -20,7 +21,7 @@ from postroom.core.executor.protocol import Failed, QueueDeclaration
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.queues import registry
 from postroom.core.queues.assign import Assignment
-from postroom.core.queues.queue import SIGNALS_SUFFIX, Throttle
+from postroom.core.queues.queue import Throttle
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.worker_loop import current_loop

@@ -80,7 +80,7 @@ class Room:
 
         In Django's TestCase, first does what the commit would do. Other events of a transaction count after its
         commit, or after that of their session."""
-        declared = registry.queue(queue)
+        declared = registry.find_queue(queue)
         self._commit()
         bodies = (body for its, name, body in self._published if its == declared.name and declared.job in ("", name))
         return list(map(declared.codec.decode, bodies))

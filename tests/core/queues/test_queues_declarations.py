@@ -29,7 +29,7 @@ def test_an_unknown_queue_names_the_closest() -> None:
     with pytest.raises(
         UnknownQueue, match=r"no queue 'declared_invite' is declared; did you mean 'declared_invites'"
     ):
-        registry.queue("declared_invite")
+        registry.find_queue("declared_invite")
 
 
 def test_an_unknown_queue_loads_the_workers_once() -> None:
@@ -40,9 +40,9 @@ def test_an_unknown_queue_loads_the_workers_once() -> None:
         Queue("late")
 
     runtime.current().registry.find_workers_with(load)
-    assert registry.queue("late").name == "late"
+    assert registry.find_queue("late").name == "late"
     with pytest.raises(UnknownQueue):
-        registry.queue("later")
+        registry.find_queue("later")
     assert loads == [1]
 
 
@@ -138,8 +138,8 @@ def test_a_name_alone_declares_the_queue_by_the_annotation() -> None:
     def anything(event): ...  # type: ignore[no-untyped-def]
 
     for name in ("by_function", "by_async", "by_class", "by_batch", "by_subclass"):
-        assert registry.queue(name).payload is Invite
-    assert registry.queue("by_nothing").payload is Any
+        assert registry.find_queue(name).payload is Invite
+    assert registry.find_queue("by_nothing").payload is Any
     kinds = {name: assignment.kind for name, assignment in registry.assignments().items()}
     assert kinds["by_async"] == "async"
     assert kinds["by_batch"] == "batch"
@@ -210,7 +210,7 @@ def test_a_decorator_may_supply_further_arguments() -> None:
     @with_a_connection
     def work(event: Invite, connection: str) -> None: ...
 
-    assert registry.queue("decorated").payload is Invite
+    assert registry.find_queue("decorated").payload is Invite
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
 
     def load() -> None:
         with pytest.raises(UnknownQueue):
-            registry.queue("that-nobody-declares")
+            registry.find_queue("that-nobody-declares")
         importing.set()
         assert go_on.wait(PATIENCE)
         imports.append(Queue("late-one"))
@@ -35,7 +35,7 @@ def test_a_thread_that_asks_during_the_import_gets_the_queue_too() -> None:
     found: list[str] = []
 
     def ask() -> None:
-        found.append(registry.queue("late-one").name)
+        found.append(registry.find_queue("late-one").name)
 
     first, second = threading.Thread(target=ask), threading.Thread(target=ask)
     first.start()
@@ -57,4 +57,4 @@ def test_outside_django_too_an_unknown_name_imports_the_application_of_the_setti
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("POSTROOM_APP", "late_shop")
     runtime.current().registry.find_workers_with(discovery.load_configured)
-    assert registry.queue("late-orders").name == "late-orders"
+    assert registry.find_queue("late-orders").name == "late-orders"

@@ -35,7 +35,7 @@ def not_yet():
 OPERATIONS = {
     "sleep": lambda run: run.sleep(days=300),
     "wait": lambda run: run.wait_for("paid", timeout=86400),
-    "queue": lambda run: run.step(registry.queue("unserved"), 7),
+    "queue": lambda run: run.step(registry.find_queue("unserved"), 7),
     "retry": lambda run: run.step(not_yet),
 }
 

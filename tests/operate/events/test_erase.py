@@ -22,7 +22,7 @@ from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError
 from postroom.extensions.flows.contents import kept_rows
-from postroom.operate.events.erase import erase
+from postroom.operate.events.erase import erase_value
 from postroom.operate.events.search import SearchQuery, search_events
 from postroom.testing.room import Room
 from testbed.waiting import PATIENCE
@@ -66,7 +66,7 @@ def test_other_events_on_rabbitmq_are_read_only_once(own_registry: None, rabbit_
     with closing(connect(rabbit_vhost)) as its:
         Queue("read_once")
         its.publish("read_once", sent := events(), 0, PATIENCE)
-        assert erase(its, Value(PEOPLE[0]), delete=True).counts == {"ready events of read_once": 1}
+        assert erase_value(its, Value(PEOPLE[0]), delete=True).counts == {"ready events of read_once": 1}
     with pika.BlockingConnection(pika.URLParameters(rabbit_vhost)) as connection:
         channel = connection.channel()
         left = [channel.basic_get("read_once", auto_ack=True)[1] for _ in sent[1:]]
@@ -115,7 +115,7 @@ def test_it_waits_until_the_consumers_have_written_their_attempts(simulated, mon
     simulated.until(lambda: simulated.empty("orders"))
     assert store.find() == []
     began = time.monotonic()
-    report = erase(simulated.broker, Value("ada-4711"), delete=True)
+    report = erase_value(simulated.broker, Value("ada-4711"), delete=True)
     assert time.monotonic() - began < min(outage, 11) + 1.5
     assert ["could not write" in each for each in report.left] == [True] * is_left
     assert (len(store.find()), store.find(value="ada-4711")) == (0 if is_left else 1, [])
@@ -125,7 +125,7 @@ def test_it_says_that_a_consumer_does_not_answer(simulated):
     consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").consumers == 1)
     consumer.send_signal(signal.SIGSTOP)
-    (left,) = erase(simulated.broker, Value("ada-4711"), delete=True).left
+    (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
     assert "A consumer does not answer" in left
     consumer.send_signal(signal.SIGCONT)
 
@@ -144,7 +144,7 @@ def test_an_extension_erases_its_own_store_and_one_that_fails_stops_no_other(own
     for each in (Notes(None), Notes([PEOPLE[0], PEOPLE[1]])):
         current().extensions.install(each)
     with closing(connect(f"sqlite:///{tmp_path}/postroom.db")) as its:
-        report = erase(its, Value(PEOPLE[0]), delete=False)
+        report = erase_value(its, Value(PEOPLE[0]), delete=False)
     assert report.counts == {"notes": 1}
     assert "The notes could not be searched to the end: they are locked" in report.left
 
@@ -166,7 +166,7 @@ def test_an_event_whose_attempt_fails_during_the_search_is_erased(
 
         monkeypatch.setattr(its, "all_figures", with_consumer)
         monkeypatch.setattr(its, "browse", after_a_failure)
-        assert erase(its, Value(PEOPLE[0]), delete=True).counts == {"delayed events of mails": 1}
+        assert erase_value(its, Value(PEOPLE[0]), delete=True).counts == {"delayed events of mails": 1}
         assert its.delayed() == 2
 
 
@@ -193,11 +193,11 @@ def test_results_are_deleted_and_a_flow_that_waits_ends_first(own_registry: None
     postroom.drain(raises=False)
     hits = search_events(broker(), SearchQuery(PEOPLE[0]), 9, PATIENCE).hits
     assert [(hit.id, hit.label) for hit in hits] == [("order-0-1", "dead"), ("order-0-0", "flow waiting")]
-    report = erase(broker(), Value(PEOPLE[0]), delete=True)
+    report = erase_value(broker(), Value(PEOPLE[0]), delete=True)
     assert report.counts == {"results and checkpoints of lookups": 1, "unfinished flows of shop": 2}
     assert any("1 flow of shop must end first" in each for each in report.left)
     postroom.drain(raises=False)
-    assert not any("flow" in each for each in erase(broker(), Value(PEOPLE[0]), delete=True).left)
+    assert not any("flow" in each for each in erase_value(broker(), Value(PEOPLE[0]), delete=True).left)
     assert sorted(each.id for each in list_flows("shop")) == ["order-1-0", "order-1-1"]
     assert broker().figures("shop").dead == 1
     table = broker().results
@@ -210,7 +210,7 @@ def test_it_mentions_the_hash_that_a_stream_gets_of_an_event_that_a_consumer_hel
     simulated.publish("orders", {"order": "other", "do": "gate"}, {"order": "ada-4711"})
     simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2)
-    (left,) = erase(simulated.broker, Value("ada-4711"), delete=True).left
+    (left,) = erase_value(simulated.broker, Value("ada-4711"), delete=True).left
     assert "keeps a hash of the value" in left
 
 
@@ -223,11 +223,11 @@ def test_an_event_that_a_new_consumer_holds_leaves_nothing_in_the_history(simula
     consumer = simulated.consumer("--queue", "orders", app="tests.apps.searched")
     simulated.until(lambda: simulated.broker.figures("orders").in_hand == 2, seconds=1)
     assert "pending" not in [gap.kind for gap in store_of(simulated.broker).gaps()]
-    report = erase(simulated.broker, Value("ada-4711"), delete=True)
+    report = erase_value(simulated.broker, Value("ada-4711"), delete=True)
     assert report.left == []
     simulated.open_gate()
     simulated.until(lambda: simulated.empty("orders"))
     assert simulated.stop(consumer) == 0
     assert len(store_of(simulated.broker).find(value="other")) == 1
     assert store_of(simulated.broker).find(value="ada-4711") == []
-    assert erase(simulated.broker, Value("ada-4711"), delete=False).counts == {}
+    assert erase_value(simulated.broker, Value("ada-4711"), delete=False).counts == {}

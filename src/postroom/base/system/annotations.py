@@ -1,4 +1,4 @@
-"""Reads the signatures and annotations of an application's functions and classes.
+"""Reads the signatures and annotations of an application's functions and classes, and sets how wrappers appear.
 
 An annotation may name something that is imported only for type checkers: in a string, or since Python 3.14 without
 quotes. ``inspect.signature`` and ``typing.get_type_hints`` evaluate all annotations of a function, and fail on such a
@@ -9,7 +9,9 @@ import inspect
 import sys
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, ForwardRef, get_args, get_type_hints
+from typing import Any, ForwardRef, TypeVar, get_args, get_type_hints
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
@@ -56,6 +58,25 @@ def field_names(cls: type) -> list[str]:
 def without_metadata(hint: Any) -> Any:
     """Returns a type without its ``Annotated``, at any depth."""
     return get_type_hints(SimpleNamespace(__annotations__={"hint": hint}))["hint"]
+
+
+def name_after(worker: Any, function: Callable[..., Any]) -> None:
+    """Gives a generated worker the name of the application's function. Unlike ``functools.wraps``, it leaves the
+    worker's own signature, from which its payload is read."""
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(worker, attribute, getattr(function, attribute))
+
+
+def coroutine_function(function: F) -> F:
+    """Makes ``inspect.iscoroutinefunction`` true for a function that returns a coroutine. Starlette's background
+    tasks and ``unittest.mock`` would otherwise never await its result."""
+    if sys.version_info >= (3, 12):
+        return inspect.markcoroutinefunction(function)
+    # Python 3.11 has no marker, and inspects this flag. The bytecode decides how the function runs, so it stays
+    # plain.
+    code = function.__code__
+    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 def _evaluated(annotation: Any, function: Callable[..., Any]) -> Any:

@@ -20,6 +20,8 @@ from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from postroom.errors import PostroomError
+
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
@@ -83,6 +85,14 @@ def serving() -> bool:
 
 _thread_local: Final = _original(_thread, "_local")()
 """Marks service threads. Their ids would not do, because a forked child reuses the ids of its parent's threads."""
+
+
+def refuse_on_a_loop(name: str, twin: str) -> None:
+    """Raises PostroomError if an event loop runs on this thread. The message recommends awaiting ``twin`` instead."""
+    # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
+    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
+    if running_loop is not None and running_loop() is not None and not serving():
+        raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
 
 
 def gate() -> "Gate":

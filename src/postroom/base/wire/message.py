@@ -27,6 +27,12 @@ MAX_HEADERS_BYTES: Final = 32_768
 MAX_HEADER_NAME_BYTES: Final = 128
 MAX_HEADER_TEXT_BYTES: Final = 8192
 
+MAX_KEY_BYTES: Final = 255
+"""Bytes in UTF-8. A longer key is replaced by its hash."""
+
+MAX_DELAY: Final = 365 * 86400.0
+"""The longest delay, expiry and time limit of an event, in seconds."""
+
 RESERVED: Final = ("CC", "BCC")  # RabbitMQ reads them as lists of further queues
 
 
@@ -135,6 +141,16 @@ def is_header(value: object) -> bool:
     if isinstance(value, float):
         return math.isfinite(value)
     return isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**63)
+
+
+def bounded_key(text: str) -> str:
+    """Returns a key, or its hash if it is too long."""
+    encoded = text.encode()
+    if len(encoded) <= MAX_KEY_BYTES:
+        return text
+    import hashlib  # seldom needed
+
+    return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
 
 
 def _length(text: str) -> int:

@@ -9,8 +9,7 @@ from typing import Any
 import psycopg
 from psycopg import errors
 
-from postroom.brokers.base import UNLESS_LOCKED
-from postroom.brokers.tables.results_thread import Query, ResultsThread
+from postroom.brokers.tables.results_thread import UNLESS_LOCKED, Query, ResultsThread
 
 from . import faults
 from .connection import IMPATIENT, Connection, Server

@@ -10,6 +10,9 @@ from msgspec import Struct
 from postroom.base.system.threads import ServiceThread, gate, sleep
 from postroom.errors import BrokerError
 
+UNLESS_LOCKED = "/* unless locked */"
+"""Ends a statement for a ``ResultsTable`` that may change nothing, instead of waiting for a locked row."""
+
 STATEMENT_TIMEOUT: Final = 30.0
 
 LOCK_RETRY_INTERVAL: Final = 0.5

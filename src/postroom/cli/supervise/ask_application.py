@@ -12,11 +12,10 @@ from msgspec import Struct
 
 from postroom.base.system.child_processes import python
 from postroom.core.queues import registry
-from postroom.core.queues.discovery import NAME_THE_FACTORY
-from postroom.core.queues.project import is_own
+from postroom.core.queues.project import is_own_package
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import settings
-from postroom.errors import DeclarationError, PostroomError
+from postroom.errors import NAME_THE_FACTORY, DeclarationError, PostroomError
 from postroom.operate import load_application
 
 TIMEOUT = 60.0
@@ -81,7 +80,7 @@ def _folders(base_dir: str) -> list[str]:
     """Returns ``base_dir`` and the folders of the application's packages and modules."""
     folders = {base_dir}
     for name, module in list(sys.modules.items()):
-        if "." not in name and is_own(name):
+        if "." not in name and is_own_package(name):
             file = getattr(module, "__file__", None)
             folders |= {str(Path(file).parent)} if file else set(module.__path__)
     return sorted(folders)

@@ -4,8 +4,7 @@ import logging
 from typing import Final, Literal
 
 from postroom.core.executor.protocol import Declared, QueueDeclaration
-from postroom.core.queues.discovery import NAME_THE_FACTORY
-from postroom.errors import DeclarationError, UnknownQueue, did_you_mean, job_is_on
+from postroom.errors import NAME_THE_FACTORY, DeclarationError, UnknownQueue, did_you_mean, job_is_on
 
 log = logging.getLogger("postroom")
 

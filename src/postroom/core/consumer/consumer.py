@@ -23,7 +23,7 @@ from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked, without_login
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import PROTOCOL, Declared, QueueDeclaration, Start
-from postroom.core.runtime.runtime import connect
+from postroom.core.runtime.runtime import new_broker
 from postroom.errors import DeclarationError, SettingsError
 
 from . import cut_offs
@@ -156,7 +156,7 @@ class Consumer:
         self, options: Options, executors: Executors, stop: "Stop", first: ExecutorProcess, declared: Declared
     ) -> None:
         current_url = BrokerURL(Start(options.app, options.flags, sys.path, False), declared.broker)
-        self._broker = connect(declared.broker, declared.secrets, current_url=current_url)
+        self._broker = new_broker(declared.broker, declared.secrets, current_url=current_url)
         if not self._broker.other_processes:
             raise SettingsError(
                 f"{self._broker.url} lives in one process, so nothing published elsewhere would arrive here: "

@@ -21,7 +21,7 @@ from postroom.core.executor.callers_loop import CallersLoop
 from postroom.core.executor.executor import announce, around_serving, before_serving, declare, drain_unused_outbox
 from postroom.core.executor.protocol import Start
 from postroom.core.relay.until_empty import drain_outboxes
-from postroom.core.runtime.runtime import connect
+from postroom.core.runtime.runtime import new_broker
 from postroom.core.runtime.worker_loop import current_loop
 
 from .choice import Choice, chosen
@@ -53,7 +53,7 @@ def run(
     if declared.broker_warning:
         logging.getLogger("postroom").error("%s", declared.broker_warning)
     serving = chosen(declared, queues)
-    broker, log, loop = connect(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
+    broker, log, loop = new_broker(declared.broker, declared.secrets), Log(prints), asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="postroom-io", daemon=True).start()
     current_loop.set(workers_loop := CallersLoop())
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from postroom.base.text.log_lines import Lines, LogStyle
-from postroom.core.queues import project
 from postroom.core.runtime.attempt import current_events
+from postroom.core.runtime.runtime import current
 
 Running = tuple[str, Sequence[str]]
 """A queue, and the ids of its events that run together: one, or those of a batch."""
@@ -73,7 +73,7 @@ class WorkerLog(logging.StreamHandler[Any]):
             for logger in list(root.manager.loggerDict.values()):
                 if isinstance(logger, logging.Logger) and _writes(logger) and logger.level == logging.NOTSET:
                     logger.setLevel(logger.getEffectiveLevel())  # not ours, which follows
-            self._own_packages |= project.of_workers()
+            self._own_packages |= current().registry.worker_packages()
             self._sets_level = True
             root.setLevel(logging.INFO)
 

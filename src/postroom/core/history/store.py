@@ -18,7 +18,7 @@ from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
 from postroom.brokers.stream import RECENT_SUFFIX
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError
 
 from . import packing
@@ -249,7 +249,7 @@ def _tables_of(broker: Broker, url: str | None) -> SegmentTables:
 
         return SQLiteSegments(url.removeprefix("sqlite:///"), of_broker=False)
     if url is not None and url != HISTORY_OFF:
-        broker = connect(url, current_url=lambda: url)
+        broker = new_broker(url, current_url=lambda: url)
     return broker.history_tables() or StreamSegments(broker)
 
 

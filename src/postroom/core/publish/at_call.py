@@ -4,17 +4,15 @@
 def`` starts only there, so the async publishing functions are plain functions that return a coroutine.
 """
 
-import inspect
-import sys
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
+from postroom.base.system.annotations import coroutine_function
 from postroom.core.runtime.runtime import current
 
 P = ParamSpec("P")
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def joins_at_call(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -36,15 +34,3 @@ def in_callers_transaction(
     coroutine = database.for_task(start) if joins and database is not None else start()
     coroutine.__qualname__ = name  # type: ignore[attr-defined]
     return coroutine
-
-
-def coroutine_function(function: F) -> F:
-    """Makes ``inspect.iscoroutinefunction`` true for a function that returns a coroutine. Starlette's background
-    tasks and ``unittest.mock`` would otherwise never await its result."""
-    if sys.version_info >= (3, 12):
-        return inspect.markcoroutinefunction(function)
-    # Python 3.11 has no marker, and inspects this flag. The bytecode decides how the function runs, so it stays
-    # plain.
-    code = function.__code__
-    function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
-    return function

@@ -1,15 +1,24 @@
 """``queue_json_publish`` and its variants: they validate an event, and send it to the broker or an outbox."""
 
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, TypeVar
 
-from postroom.base.system.threads import serving, start
+from postroom.base.system.threads import refuse_on_a_loop, serving, start
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Header, Headers, Message, check_headers, check_id, id_for_job, new_id, new_ids
+from postroom.base.wire.message import (
+    MAX_DELAY,
+    Header,
+    Headers,
+    Message,
+    check_headers,
+    check_id,
+    id_for_job,
+    new_id,
+    new_ids,
+)
 from postroom.brokers.base import PUBLISH_WINDOW
 from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
@@ -24,8 +33,6 @@ from .at_call import joins_at_call
 
 P = TypeVar("P")
 T = TypeVar("T")
-
-MAX_DELAY = 365 * 86400.0
 
 
 def queue_json_publish(
@@ -354,14 +361,6 @@ def _seconds(name: str, value: float | timedelta, queue: Queue[Any]) -> float:
     return float(seconds)
 
 
-def refuse_on_a_loop(name: str, twin: str) -> None:
-    """Raises PostroomError if an event loop runs on this thread. The message recommends awaiting ``twin`` instead."""
-    # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
-    running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
-    if running_loop is not None and running_loop() is not None and not serving():
-        raise PostroomError(f"{name} would block the running event loop: await {twin} instead")
-
-
 def refuse_async(name: str, twin: str, connection: Any) -> None:
     """Raises PostroomError if the caller should await ``twin``: the connection is async, or there is none and an
     event loop runs. A blocking connection of the caller's own may block the loop, and a listener of an async session
@@ -474,7 +473,3 @@ def surrounded(queue: str, messages: Sequence[Message], send: Callable[[], None]
         for message in messages:
             check_headers(queue, message.headers)
         send()
-
-
-# Former names, which other modules still use.
-send, seconds_of = send_messages, delay_in_seconds

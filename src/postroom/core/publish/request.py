@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from postroom.base.system.threads import ServiceThread, gate, serving
+from postroom.base.system.threads import ServiceThread, gate, refuse_on_a_loop, serving
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Message
 from postroom.base.wire.reply import Reply, returned
@@ -13,7 +13,7 @@ from postroom.core.queues.queue import Queue
 from postroom.core.runtime.runtime import current
 from postroom.errors import NoReply, PostroomError
 
-from .publish import headers_of, message_of, refuse_on_a_loop, surrounded
+from .publish import headers_of, message_of, surrounded
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # only requests need it

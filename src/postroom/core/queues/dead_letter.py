@@ -8,8 +8,7 @@ from msgspec import structs
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
-from postroom.base.wire.letter import Letter as Letter
-from postroom.base.wire.letter import letter as letter
+from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Headers, Message
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current

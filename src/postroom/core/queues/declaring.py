@@ -105,13 +105,6 @@ def _hint(what: str, option: str, value: object) -> str | None:
     return f": that belongs to {other}(…, {given}){or_job}{caveat(option)}"
 
 
-def name_after(worker: Any, function: Callable[..., Any]) -> None:
-    """Gives a generated worker the name of the application's function. Unlike ``functools.wraps``, it leaves the
-    worker's own signature, from which its payload is read."""
-    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
-        setattr(worker, attribute, getattr(function, attribute))
-
-
 def refuse_declaration(error: DeclarationError) -> None:
     """Raises the error. If this process collects wrong declarations, stores it with the application's line."""
     errors = current().registry.errors

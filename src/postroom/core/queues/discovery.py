@@ -6,14 +6,11 @@ import inspect
 import sys
 from collections.abc import Iterable
 from types import ModuleType
-from typing import Any, Final
+from typing import Any
 
 from postroom.base.system.annotations import signature
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, did_you_mean
-
-NAME_THE_FACTORY: Final = "If the application has a factory, name it, as in --app shop:create_app"
-"""The advice in errors about something that an app factory may not have set up yet."""
 
 _created: dict[tuple[ModuleType, str], object] = {}
 """The applications that factories have returned. A command may load its application several times."""

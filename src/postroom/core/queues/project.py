@@ -34,11 +34,3 @@ def is_own_package(package: str) -> bool:
 def _is_own(module: ModuleType) -> bool:
     place = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), "")
     return bool(place) and not is_library(place)
-
-
-# Former names, which other modules still use.
-is_own = is_own_package
-
-
-def of_workers() -> set[str]:
-    return current().registry.worker_packages()

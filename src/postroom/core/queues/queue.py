@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from postroom.base.system.annotations import field_names
 from postroom.base.wire.codec import Codec
-from postroom.base.wire.message import MAX_BODY_BYTES
+from postroom.base.wire.message import MAX_BODY_BYTES, bounded_key
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
@@ -30,8 +30,6 @@ from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
 
-MAX_KEY_BYTES: Final = 255
-"""Bytes in UTF-8. A longer key is replaced by its hash."""
 
 MAX_SEARCH_FIELDS: Final = 10
 
@@ -373,18 +371,3 @@ class PayloadKey:
                 "and a key is text or a whole number"
             )
         return bounded_key(str(value))
-
-
-def bounded_key(text: str) -> str:
-    """Returns a key, or its hash if it is too long."""
-    encoded = text.encode()
-    if len(encoded) <= MAX_KEY_BYTES:
-        return text
-    import hashlib  # seldom needed
-
-    return "blake2b:" + hashlib.blake2b(encoded, digest_size=32).hexdigest()
-
-
-# Former names, which other modules still use.
-STEPS_SUFFIX: Final = ".steps"
-SIGNALS_SUFFIX: Final = ".signals"

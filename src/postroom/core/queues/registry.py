@@ -49,7 +49,3 @@ def queues() -> list[Queue[Any]]:
 def assignments() -> dict[str, Assignment]:
     """Returns the workers that are imported already, by the name of their queue."""
     return dict(sorted(current().registry.assignments.items()))
-
-
-# Former names, which other modules still use.
-queue, assignment = find_queue, find_assignment

@@ -30,8 +30,8 @@ from postroom.brokers.base import Broker
 from .attempt import Attempt
 
 if TYPE_CHECKING:
+    from postroom.base.finding import Finding  # a process that only publishes does not need these
     from postroom.base.policy.verdict import FailedAttempt
-    from postroom.brokers.finding import Finding  # a process that only publishes does not need these
 
     from .erasure import Erasure
 

@@ -247,7 +247,3 @@ def configure(
 
         base_dir = Path(sys._getframe(1).f_code.co_filename).resolve().parent
     _current.configuration.use(given, base_dir, "configure()")
-
-
-# Former names, which other modules still use.
-connect = new_broker

@@ -5,9 +5,9 @@ from datetime import UTC
 
 from django.db import DatabaseError
 
+from postroom.base.finding import Finding
 from postroom.base.wire.message import id_for_job
 from postroom.brokers.base import Broker
-from postroom.brokers.finding import Finding, warning
 from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
@@ -28,11 +28,11 @@ class StoredSchedules(Extension):
         try:
             schedules = list(Schedule._default_manager.filter(enabled=True))
         except DatabaseError as error:
-            yield warning("schedules", f"those of the database cannot be read: {error}", "manage.py migrate")
+            yield Finding.warning("schedules", f"those of the database cannot be read: {error}", "manage.py migrate")
             return
         for schedule in schedules:
             if found := schedule.doubt():
-                yield warning(f"schedule {schedule.name}", found.what, found.advice)
+                yield Finding.warning(f"schedule {schedule.name}", found.what, found.advice)
 
     def publish_schedule(self, name: str) -> str:
         return Schedule._default_manager.get(name=name).publish()

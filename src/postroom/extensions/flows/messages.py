@@ -11,8 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from postroom.base.wire import headers as h
-from postroom.base.wire.message import Message, new_id
-from postroom.core.queues.queue import bounded_key
+from postroom.base.wire.message import Message, bounded_key, new_id
 
 TIMER_PREFIX: Final = "timer-"
 """Begins the id of every ``Timer``."""

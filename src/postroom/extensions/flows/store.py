@@ -10,9 +10,8 @@ from msgspec.structs import replace
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
-from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.brokers.base import Broker
-from postroom.core.publish.publish import MAX_DELAY
 from postroom.core.runtime import runtime
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Results, Row, results_of
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results

@@ -14,10 +14,9 @@ from msgspec import Struct, structs
 from postroom.base.settings import DEFAULT_GRACE, Settings
 from postroom.base.url import masked
 from postroom.core.queues import registry
-from postroom.core.queues.discovery import NAME_THE_FACTORY
 from postroom.core.relay.sources import sources
-from postroom.core.runtime.runtime import connect, settings
-from postroom.errors import DeclarationError, SettingsError
+from postroom.core.runtime.runtime import new_broker, settings
+from postroom.errors import NAME_THE_FACTORY, DeclarationError, SettingsError
 from postroom.operate.import_application import load_application
 
 STOP_MARGIN = 5
@@ -140,7 +139,7 @@ def plan(
         raise DeclarationError(f"there is nothing to deploy: no queue of {app} has a worker. {NAME_THE_FACTORY}")
     if not with_secrets:
         _refuse_secrets(current)
-    broker = connect(current.broker, current.secrets)
+    broker = new_broker(current.broker, current.secrets)
     if not broker.other_processes:
         raise SettingsError(
             f"{broker.url} lives in one process, so there is nothing to deploy: use sqlite://, postgresql:// or amqp://"

@@ -5,7 +5,7 @@ from postroom.base.databases.tables import TABLES
 from postroom.brokers.postgresql import schema
 
 
-def statements(vendor: str, namespace: str | None, role: str | None) -> list[str]:
+def schema_statements(vendor: str, namespace: str | None, role: str | None) -> list[str]:
     """Returns idempotent statements that create or upgrade the tables, and that let ``role`` use them.
 
     On PostgreSQL they include the broker's schema for ``namespace``, unless that is None. SQLite has no roles."""

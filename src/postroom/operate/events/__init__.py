@@ -11,6 +11,7 @@ __all__ = [
     "FINGERPRINT_SIZE",
     "FLOW_IS_CANCELLING",
     "FLOW_IS_RESUMING",
+    "NEVER_ERASED",
     "NOTHING_WAITING",
     "SEARCH_ACTIONS",
     "SEARCH_STATES",
@@ -37,6 +38,7 @@ __all__ = [
     "count_flows",
     "dead_letter_details",
     "drop_dead_letters",
+    "erase_value",
     "error_group_id",
     "event_story",
     "find_dead_letters",
@@ -90,6 +92,7 @@ if TYPE_CHECKING:
         replace_dead_letter,
         requeue_dead_letters,
     )
+    from .erase import NEVER_ERASED, erase_value
     from .flow_details import FlowDetails, FlowStep, flow_start_event, flow_start_events, inspect_flow
     from .flows import (
         FLOW_IS_CANCELLING,
@@ -140,6 +143,7 @@ else:
                 "replace_dead_letter",
                 "requeue_dead_letters",
             ),
+            ".erase": ("NEVER_ERASED", "erase_value"),
             ".flow_details": ("FlowDetails", "FlowStep", "flow_start_event", "flow_start_events", "inspect_flow"),
             ".flows": (
                 "FLOW_IS_CANCELLING",

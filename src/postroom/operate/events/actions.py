@@ -11,9 +11,9 @@ from typing import Final
 from msgspec import Struct, structs
 
 from postroom.base.wire import headers as h
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState
-from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.flows.contents import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues

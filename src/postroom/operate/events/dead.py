@@ -16,10 +16,10 @@ from postroom.base.policy.error_groups import signature
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
+from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, MissingQueue, SweepAction
 from postroom.core.publish.publish import queue_json_publish
-from postroom.core.queues.dead_letter import Letter, letter
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
@@ -287,7 +287,3 @@ def sweep(
         if stored is not None:
             stored.forget_dead(dropped)
     return counts
-
-
-# Former names, until their last users have changed.
-pinned = pin_dead_letters

@@ -13,18 +13,18 @@ from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.contents import in_message
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
 from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, SweepAction
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of
-from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.core.relay.sources import Source, sources
 from postroom.core.runtime.erasure import Erasure
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import current, settings
 from postroom.errors import PostroomError
-from postroom.operate.queue_names import known
+from postroom.operate.queue_names import known_queues
 
 from . import audit, dead
 from .contents import in_attempt
@@ -32,7 +32,7 @@ from .contents import in_attempt
 MIN_LENGTH: Final = 3
 """A shorter value needs the name of its field, because it would match the events of many people."""
 
-NEVER_REACHED: Final = (
+NEVER_ERASED: Final = (
     "Postroom cannot erase the value from logs, backups and disk space that the database has not reused yet, from "
     "binary or encoded payloads, from live events and the ids of finished events before they expire, from attempts "
     "that a consumer could not write to the history yet, or from events that are published meanwhile."
@@ -44,12 +44,12 @@ RECORDER_TIMEOUT: Final = (MAX_RETRY_INTERVALS + 2) * WRITE_INTERVAL
 POLL_INTERVAL: Final = 0.2
 
 
-def erase(broker: Broker, value: Value, delete: bool) -> Erasure:
+def erase_value(broker: Broker, value: Value, delete: bool) -> Erasure:
     """Counts the items that contain the value and, with ``delete``, erases them. A place that fails is reported, and
     the others are still erased. Raises PostroomError if the value is too short, and BrokerError."""
     if len(value.text) < MIN_LENGTH:
         raise PostroomError(f"{value.text!r} would match too much: name its field, as in customer_id=7")
-    erasure, queues = Erasure(broker, value, delete), known(broker)
+    erasure, queues = Erasure(broker, value, delete), known_queues(broker)
     stores = _CoreStores(erasure)
     if settings().app is None:
         erasure.left.append(
@@ -156,7 +156,7 @@ class _CoreStores:
             self._erasure.counts[f"dead letters of {queue}"] += (
                 dead.move(self._broker, [queue], chosen, SweepAction.DROP, lambda _: None)
                 if self._delete
-                else dead.pinned(self._broker, [queue], chosen, lambda _: None)[1]
+                else dead.pin_dead_letters(self._broker, [queue], chosen, lambda _: None)[1]
             )
 
     def _delete_waiting(self, queue: str, visit_ready: Callable[[Browsed], bool], delayed: set[str]) -> set[str]:

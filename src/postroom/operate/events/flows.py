@@ -8,12 +8,13 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.formatting import first_line, moment
+from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Message, new_id
 from postroom.brokers.base import Broker, SweepAction
-from postroom.core.publish.publish import refuse_on_a_loop
 from postroom.core.queues import registry
-from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX, QueueLike
+from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime import runtime
 from postroom.errors import PostroomError, did_you_mean
 from postroom.extensions.flows.history import ONCE
@@ -81,7 +82,7 @@ def list_flows(queue: QueueLike, state: StateName | None = None, limit: int = 10
     if state is not None and state not in STATES.values():
         raise PostroomError(f"a flow has no state {state!r}: give one of {', '.join(STATES.values())}")
     found = flows_by_state(
-        runtime.broker(), registry.queue(queue).name, limit, UNFINISHED_FLOW_STATES if state is None else [state]
+        runtime.broker(), registry.find_queue(queue).name, limit, UNFINISHED_FLOW_STATES if state is None else [state]
     )
     return sorted(found, key=lambda flow: flow.since or 0.0)[:limit]
 
@@ -93,7 +94,7 @@ def rewind_flow(queue: QueueLike, flow_id: str, step: str) -> None:
 
     Raises PostroomError if the flow is running, has ended or has no such step, and on a running event loop."""
     refuse_on_a_loop("rewind_flow", "asyncio.to_thread(rewind_flow, …)")
-    rewind_to_step(runtime.broker(), registry.queue(queue).name, flow_id, step)
+    rewind_to_step(runtime.broker(), registry.find_queue(queue).name, flow_id, step)
 
 
 def rewind_to_step(broker: Broker, queue: str, flow_id: str, step: str, since: float | None = None) -> None:

@@ -98,8 +98,3 @@ def _move_results(old: Broker, new: Broker, queue: str) -> int:
         if old.results is not None:  # the application's database also says what run.once has done
             stored.forget(event)
     return number
-
-
-# Former names, until their last users have changed.
-move = move_events
-Moved = MovedEvents

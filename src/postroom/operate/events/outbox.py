@@ -85,7 +85,3 @@ def read_outbox(source: Source) -> OutboxState | None:
         return OutboxState(
             source.name, error=str(error), make=source.make if isinstance(error, MissingTables) else ""
         )
-
-
-# Former names, until their last users have changed.
-read = read_outbox

@@ -25,7 +25,3 @@ def purge_dead_letters(broker: Broker, queue: str) -> int:
     if stored is not None:
         stored.forget_flows(FlowState.DEAD)
     return deleted
-
-
-# Former names, until their last users have changed.
-cancel = cancel_waiting_event

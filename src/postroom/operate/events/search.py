@@ -14,12 +14,12 @@ from postroom.base.formatting import counted, moment
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.contents import in_message
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Headers, Message, created
 from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
-from postroom.core.queues.queue import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.errors import PostroomError
 from postroom.extensions.flows.contents import Kept, in_kept, kept_rows
 from postroom.extensions.results.results import results_beside

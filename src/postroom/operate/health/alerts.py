@@ -244,7 +244,3 @@ class HostLock:
             with suppress(OSError):
                 held[0].unlink()
             os.close(held[1])
-
-
-# Former names, until their last users have changed.
-watch = send_alerts

@@ -23,7 +23,7 @@ from postroom.core.queues.project import packages
 from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
-from postroom.core.runtime.runtime import connect, settings
+from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError, PostroomError
 from postroom.operate.events import OutboxState, read_outboxes
 from postroom.operate.import_application import load_application
@@ -153,7 +153,7 @@ def _left_behind(current: Settings) -> Iterator[Finding]:
         url = f"sqlite:///{file}"
         if url == current.broker:
             continue
-        old = connect(url)
+        old = new_broker(url)
         try:
             figures = [old.figures(queue) for queue in old.queues()]
         except BrokerError:
@@ -175,7 +175,7 @@ def _left_behind(current: Settings) -> Iterator[Finding]:
 
 def _broker(current: Settings) -> Iterator[Finding]:
     try:
-        broker = connect(current.broker, current.secrets, current.management)
+        broker = new_broker(current.broker, current.secrets, current.management)
         if not (yield from broker.diagnose([queue.name for queue in registry.queues()])):
             yield from diagnose_extensions(None)
             return
@@ -285,9 +285,3 @@ def _without_problem(state: ListedQueue) -> Iterator[Finding]:
     else:
         at_work = f", {how_long(state.running)}" if state.running else ""
         yield Finding.ok(about, f"{figures.ready:,} ready, {counted(figures.consumers, 'consumer')}{at_work}")
-
-
-# Former names, until their last users have changed.
-of_extensions = diagnose_extensions
-password_in_url = diagnose_password_in_url
-secrets_file = diagnose_secrets_file

@@ -3,7 +3,7 @@
 from msgspec import Struct, structs
 
 from postroom.base.policy.report import Running
-from postroom.core.publish.publish import refuse_on_a_loop
+from postroom.base.system.threads import refuse_on_a_loop
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime.runtime import broker, current
@@ -47,7 +47,7 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     Raises BrokerError if the broker does not answer, UnknownQueue, and PostroomError on a running event loop, and if
     nothing says which queues there are."""
     refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
-    names = [each if isinstance(each, str) else registry.queue(each).name for each in queues]
+    names = [each if isinstance(each, str) else registry.find_queue(each).name for each in queues]
     if not names and not broker().sees_inside:
         current().registry.import_workers()
     outboxes = read_outboxes()

@@ -189,7 +189,3 @@ def _with_fewer_postponed(report: WorkerReport, share: float) -> WorkerReport:
     left = round(limited.put_off * share)
     most = None if limited.most is None else min(limited.most, left + report.in_hand)
     return structs.replace(report, limited=structs.replace(limited, put_off=left, most=most))
-
-
-# Former names, until their last users have changed.
-in_broker = list_queues_in_broker

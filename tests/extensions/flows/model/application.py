@@ -150,9 +150,9 @@ class Function:
                 options = {"return_exceptions": node.return_exceptions}
                 if node.how == "all":
                     return run.all(*(partial(item, each) for each in items), **options)
-                return run.each(registry.queue(JOBS) if node.how == "queue" else item, items, **options)
+                return run.each(registry.find_queue(JOBS) if node.how == "queue" else item, items, **options)
             case Children():
-                queue = registry.queue(FLOWS[node.programs[0].is_async])
+                queue = registry.find_queue(FLOWS[node.programs[0].is_async])
                 names = [f"{where}[{index}]" for index in range(len(node.programs))]
                 for name, program in zip(names, node.programs, strict=True):
                     its = type(program)(program.body, node.programs[0].is_async)

@@ -17,7 +17,7 @@ from postroom.brokers.segments import GapRow
 from postroom.core.history.attempt import LogLine, RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.runtime.runtime import broker
-from postroom.operate.events.erase import erase
+from postroom.operate.events.erase import erase_value
 from postroom.processors.email.models import Unsubscribed
 from postroom.processors.push.models import SwitchedOff
 from postroom.processors.tasks.models import StoredResult
@@ -119,7 +119,7 @@ def test_erasing_reaches_the_tables_of_the_processors(postroom: Any) -> None:
         tasks.add.enqueue(user.email, "")
     postroom.drain()
     expected = {f"rows of postroom.processors.{app}": 1 for app in ("email", "push", "tasks")}
-    assert erase(broker(), Value("ada@example.com"), delete=False).counts == expected
-    assert erase(broker(), Value("ada@example.com"), delete=True).counts == expected
-    assert not erase(broker(), Value("ada@example.com"), delete=False).counts
+    assert erase_value(broker(), Value("ada@example.com"), delete=False).counts == expected
+    assert erase_value(broker(), Value("ada@example.com"), delete=True).counts == expected
+    assert not erase_value(broker(), Value("ada@example.com"), delete=False).counts
     assert [model.objects.count() for model in (SwitchedOff, Unsubscribed, StoredResult)] == [1, 1, 1]

@@ -10,8 +10,8 @@ from postroom.base.policy.checks import CheckState, Level
 from postroom.base.policy.delays import overdue_waits, usual_wait
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
+from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.brokers.base import Broker
-from postroom.core.queues.queue import SIGNALS_SUFFIX
 from postroom.extensions.flows import waits
 from postroom.extensions.flows.record import NOTIFIED, stored_in
 from postroom.extensions.flows.signals import has_flow
