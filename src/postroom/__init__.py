@@ -5,7 +5,10 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from postroom.base.policy.retry_rule import RetryRule
+from postroom.base.schedules.schedule_times import Tick, cron
 from postroom.base.settings import DJANGO
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
 from postroom.base.wire.event import Event, Progress
 from postroom.core.publish.cancel import acancel_event, cancel_event
 from postroom.core.publish.publish import (
@@ -18,9 +21,6 @@ from postroom.core.publish.request import aqueue_json_request, queue_json_reques
 from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.discovery import load_configured
 from postroom.core.queues.queue import Queue
-from postroom.core.queues.retry_rule import RetryRule
-from postroom.core.queues.schedule_times import Tick, cron
-from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
 from postroom.core.queues.worker import BatchWorker, Worker
 from postroom.core.runtime.attempt import current_event, current_events
 from postroom.core.runtime.configuration import Configuration

@@ -44,7 +44,7 @@ def expected() -> dict[str, list[float]]:
         "a delay": of("base.wire.message", "MAX_DELAY", unit=DAY),
         "the backoff": of("base.policy.retry", "MAX_BACKOFF", unit=HOUR),
         "a wait for newer code": of("base.policy.retry", "NEWER_CODE_TIMEOUT", unit=DAY),
-        "an error and": of("core.queues.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
+        "an error and": of("base.exception_text", "MAX_ERROR_LENGTH", "MAX_TRACEBACK_LENGTH"),
         "an id in": of("extensions.inbox.cleanup", "KEPT", unit=DAY),
         "a [kept result]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
         "a [reply]": of("base.wire.reply", "MAX_REPLY_BYTES", unit=MIB),
@@ -57,7 +57,7 @@ def expected() -> dict[str, list[float]]:
         "events that a consumer holds": of("base.policy.prefetch", "MAX_HELD"),
         "unconfirmed": of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED")
         + of("brokers.rabbitmq.sender", "MAX_UNCONFIRMED_BYTES", unit=MIB),
-        "missed times": of("core.queues.schedule_times", "MAX_MISSED"),
+        "missed times": of("base.schedules.schedule_times", "MAX_MISSED"),
         "a [live event]": of("live.send", "MAX_EVENT_BYTES", "MAX_EVENT_DEPTH"),
         "the history": [HistoryOptions().days, HistoryOptions().size / 10**9],
         "fields in": of("core.queues.queue", "MAX_SEARCH_FIELDS"),
@@ -71,7 +71,7 @@ def expected() -> dict[str, list[float]]:
         "events of one action": of("cli.search", "MAX_SELECTED") + of("django.dashboard.search", "MAX_SELECTED"),
         "attempts and published": of("operate.events.story", "MAX_ATTEMPTS", "MAX_CHILDREN"),
         "the audit log": of("extensions.results.results", "MAX_RETENTION", unit=DAY)
-        + of("brokers.stream", "STREAM_RETENTION", unit=DAY),
+        + of("base.wire.stream", "STREAM_RETENTION", unit=DAY),
         "a reason": of("operate.events.audit", "MAX_TEXT_LENGTH"),
         "a mail's `text`": of(f"{mail}.html", "MAX_TEXT_LENGTH") + of(f"{mail}.mail", "MAX_FULL_TEXT_LENGTH"),
         "a mail's attachments": of(f"{mail}.mail", "MAX_ATTACHMENTS"),

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from postroom.base.wire.message import Message
-from postroom.brokers.stream import Entry
+from postroom.base.wire.stream import Entry
 from postroom.live import window as window_module
 from postroom.live.window import Ahead, Window, position_of
 

@@ -18,12 +18,12 @@ from msgspec import Struct
 from postroom.base.policy.report import InHand, WorkerReport, complete
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.errors import BrokerError
 
 from .questions import ANSWER_TIMEOUT, Answer, AnswerCallback, Cancel, Cancelling, Question, StatusQuestion
 from .segments import SegmentTables
 from .session import Listener, Session
-from .stream import Entry, StreamReader
 from .transactions import Transactions
 
 if TYPE_CHECKING:

@@ -20,6 +20,7 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.errors import BrokerError, Unsupported
 
 from .base import Broker, EventState, Figures, Found, MoveCallback, SweepAction
@@ -28,7 +29,6 @@ from .pending import Pending
 from .polling import PollingReader
 from .questions import Answer, AnswerCallback, Question
 from .session import Delivery, Listener, Session
-from .stream import Entry, StreamReader, is_stream
 from .tables.results import InMemory
 
 STREAM_LENGTH = 100_000

@@ -6,9 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from postroom.base.wire.stream import Entry, StreamChanged
 from postroom.errors import BrokerError
-
-from .stream import Entry, StreamChanged
 
 POLL_INTERVAL: Final = 0.004  # seconds
 RETRY_INTERVAL: Final = 0.5  # seconds, after an error

@@ -5,9 +5,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.errors import BrokerError
-
-from .stream import Entry, StreamReader
 
 TIMEOUT: Final = 5.0  # seconds for each page
 

@@ -6,9 +6,9 @@ from typing import Any
 from celery import Celery
 
 from postroom.base.finding import Finding
+from postroom.base.signals import Drop
 from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
 from postroom.brokers.base import Broker
-from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import current

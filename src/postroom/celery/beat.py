@@ -21,11 +21,11 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 
 from postroom.base.finding import Finding
+from postroom.base.schedules.schedule_times import Schedule, Tick, schedule_of
+from postroom.base.signals import Drop
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
 from postroom.brokers.base import Broker
 from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.schedule_times import Schedule, Tick, schedule_of
-from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt, current_event
 from postroom.core.runtime.extension import Extension, Handler, PlannedSchedule
 from postroom.core.runtime.runtime import current

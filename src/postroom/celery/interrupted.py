@@ -9,11 +9,11 @@ from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from postroom.base import exception_text
 from postroom.base.policy import blame
+from postroom.base.signals import Bury
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.core.queues import exception_text
-from postroom.core.queues.signals import Bury
 
 from .backend import Backend
 from .queues import MAX_RUNS

@@ -20,11 +20,11 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.functional import maybe_list
 from msgspec import Struct
 
+from postroom.base.signals import Drop
 from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
 from postroom.brokers.base import Broker
-from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.extension import Extension, Handler
 from postroom.core.runtime.runtime import broker, current, settings

@@ -15,10 +15,10 @@ from celery.utils.time import maybe_make_aware
 from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.serialization import prepare_accept_content
 
+from postroom.base import exception_text
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.core.queues import exception_text
-from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
 from postroom.core.runtime.attempt import Attempt, current_attempt
 
 from . import async_tasks, interrupted

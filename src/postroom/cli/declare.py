@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from postroom.base.text.printable import show
+from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import CANCELLED
 from postroom.core.consumer.metrics_records import METRICS
 from postroom.core.consumer.schedule_publisher import stream_of
 from postroom.core.history.store import UNRECORDED

@@ -9,8 +9,8 @@ from msgspec import structs
 from postroom.base.formatting import UNKNOWN, count, counted, first_line, per_second, span
 from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import json_line, safe, show
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError
 from postroom.operate import describe_overdue

@@ -17,13 +17,13 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
 from postroom.base.policy.checks import unrelayed
+from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.discovery import job_modules
 from postroom.core.queues.registry import assignments, find_queue
-from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.relay.sources import Source
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import new_broker, settings

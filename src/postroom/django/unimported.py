@@ -12,7 +12,7 @@ from django.conf import settings
 from django.urls import get_resolver
 
 from postroom.base.system.libraries import is_library
-from postroom.core.queues.module_source import ANY_MODULE, WORKERS, Module, Sources
+from postroom.base.system.module_source import ANY_MODULE, WORKERS, Module, Sources
 from postroom.core.queues.registry import assignments
 from postroom.core.runtime.runtime import current
 

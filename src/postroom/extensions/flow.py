@@ -7,13 +7,13 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, Unpack
 
 from msgspec import structs
 
+from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.core.queues.assign import AssignQueue, assign_queue
 from postroom.core.queues.declaring import declares, refuse_declaration
 from postroom.core.queues.queue import Queue
 from postroom.core.queues.registry import find_queue
-from postroom.core.queues.retry_rule import RetryRule
 from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
 

@@ -7,15 +7,15 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NotRequired, ParamSpec, Protocol, TypeVar, Unpack, get_args, overload
 
+from postroom.base.policy.retry_rule import RetryRule
+from postroom.base.schedules.schedule_times import Missed, Schedule
+from postroom.base.signals import Bury
 from postroom.base.system.annotations import name_after, type_hint
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.wire.decodable import trouble
 from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.declaring import refuse_declaration
 from postroom.core.queues.queue import Queue, QueueOptions
-from postroom.core.queues.retry_rule import RetryRule
-from postroom.core.queues.schedule_times import Missed, Schedule
-from postroom.core.queues.signals import Bury
 from postroom.errors import DeclarationError
 
 from .enqueuer import Enqueuer, PublishOptions, check_names

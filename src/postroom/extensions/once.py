@@ -9,11 +9,11 @@ from typing import Any
 
 from msgspec import structs
 
+from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, id_for_job
 from postroom.core.queues.assign import Assignment
 from postroom.core.queues.registry import assignments
-from postroom.core.queues.signals import Drop, Retry
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler

@@ -11,10 +11,10 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from postroom.base.signals import Drop, Retry
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
 from postroom.core.queues.middleware import ConsumeMiddleware
-from postroom.core.queues.signals import Drop, Retry
 
 
 class Tracing(ConsumeMiddleware):

@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.stream import RECENT_SUFFIX
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import RECENT_SUFFIX
 from postroom.errors import PostroomError
 
 STREAM: Final = "live-servers" + RECENT_SUFFIX

@@ -16,8 +16,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from postroom.base.policy.retry import backoff
+from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry, StreamChanged, StreamReader
 from postroom.errors import BrokerError
 
 from . import from_browsers, presence

@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
+from postroom.base.signals import Drop
 from postroom.base.system.threads import start
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Headers
 from postroom.core.publish.publish import send_messages
 from postroom.core.queues.dead_letter import on_buried
 from postroom.core.queues.middleware import around_consume
-from postroom.core.queues.signals import Drop
 from postroom.errors import BrokerError
 
 from .from_browsers import PUBLISHER

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry, StreamChanged, StreamReader
 
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED
 from .send import REVOKED

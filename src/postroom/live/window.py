@@ -12,7 +12,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from postroom.brokers.stream import Entry
+from postroom.base.wire.stream import Entry
 
 from .send import LATEST, MAX_EVENT_BYTES, TO, is_too_deep
 

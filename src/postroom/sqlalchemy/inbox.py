@@ -10,8 +10,8 @@ from sqlalchemy import Connection, exc
 from sqlalchemy.orm import Session
 
 from postroom.base.databases.dialect import Dialect, vendor_of
+from postroom.base.signals import Retry
 from postroom.core.outbox.rows import Transaction
-from postroom.core.queues.signals import Retry
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
 from postroom.extensions.inbox.cleanup import Execute

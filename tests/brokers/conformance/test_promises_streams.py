@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry, StreamReader
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import Site, new_queue
 

@@ -8,12 +8,12 @@ import time
 import psycopg
 import pytest
 
+from postroom.base.wire.stream import StreamChanged, StreamReader
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.postgresql import expired, streams
 from postroom.brokers.postgresql.address import server
 from postroom.brokers.postgresql.link import Link
-from postroom.brokers.stream import StreamChanged, StreamReader
 from postroom.errors import BrokerError
 from testbed.postgres import Postgres, Replica
 from testbed.waiting import PATIENCE, eventually
@@ -242,7 +242,7 @@ def test_old_entries_are_deleted_and_offsets_go_on(site: PostgreSQL, broker: Bro
 def test_the_oldest_entries_go_when_a_stream_is_too_large(
     site: PostgreSQL, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postroom.brokers.stream.MAX_STREAM_SIZE", 100_000)
+    monkeypatch.setattr("postroom.base.wire.stream.MAX_STREAM_SIZE", 100_000)
     large, recent = stream(), stream().replace(".stream", ".recent.stream")
     for name in (large, recent):
         for each in messages(20):

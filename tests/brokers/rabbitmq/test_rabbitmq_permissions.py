@@ -16,6 +16,7 @@ import pytest
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.stream import CANCELLED
 from postroom.brokers.base import Broker, SweepAction
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import delays, unroutable
@@ -24,7 +25,6 @@ from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.declaring import declare_all
 from postroom.brokers.rabbitmq.readers import QueueLocked
 from postroom.brokers.rabbitmq.session import RabbitMQSession
-from postroom.brokers.stream import CANCELLED
 from postroom.errors import BrokerError, NoReply, NotPublished, PublishUnknown, Unsupported
 from testbed.rabbit import RabbitNode
 from testbed.waiting import PATIENCE, eventually

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from postroom.base.wire.stream import CANCELLED, StreamChanged
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq.amqp.connection import Channel, ChannelClosed
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.brokers.rabbitmq.session import RabbitMQSession
-from postroom.brokers.stream import CANCELLED, StreamChanged
 from testbed.proxy import Proxy
 from testbed.rabbit import RabbitCluster, RabbitNode
 from testbed.waiting import PATIENCE

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from postroom.base.schedules.schedule_times import Schedule
 from postroom.brokers.memory import MemoryBroker
 from postroom.core.consumer.schedule_publisher import ScheduledQueue
-from postroom.core.queues.schedule_times import Schedule
 from testbed.waiting import PATIENCE
 from tests.brokers.conformance.site import messages
 

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
 from postroom.base.system.threads import in_background
+from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
-from postroom.brokers.stream import Entry
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError, SettingsError
 from postroom.operate.health import alerts

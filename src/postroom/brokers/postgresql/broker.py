@@ -7,10 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
-from postroom.brokers.stream import Entry, StreamReader
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.watch import own

@@ -7,7 +7,7 @@ from typing import Final
 
 from psycopg import errors
 
-from postroom.brokers.stream import STREAM_RETENTION, max_stream_size
+from postroom.base.wire.stream import STREAM_RETENTION, max_stream_size
 
 from .connection import IMPATIENT, Connection
 from .namespace import lock_number

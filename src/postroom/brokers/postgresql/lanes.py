@@ -12,7 +12,7 @@ from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.brokers.stream import is_stream
+from postroom.base.wire.stream import is_stream
 
 SHARDS: Final = 16
 

@@ -6,7 +6,7 @@ The offsets are on disk before they are read, or a crash could give the same one
 
 from typing import Any, Final
 
-from postroom.brokers.stream import Entry
+from postroom.base.wire.stream import Entry
 from postroom.brokers.tables.columns import message
 
 from .connection import Connection

@@ -10,7 +10,7 @@ import psycopg
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import ServiceThread, gate, sleep
-from postroom.brokers.stream import is_stream
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
 from postroom.errors import BrokerError, PostroomError

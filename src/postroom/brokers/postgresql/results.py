@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from psycopg import errors
 
-from postroom.brokers.tables.results_thread import UNLESS_LOCKED, Query, ResultsThread
+from postroom.base.databases.results_thread import UNLESS_LOCKED, Query, ResultsThread
 
 from . import faults
 from .connection import IMPATIENT, Connection, Server

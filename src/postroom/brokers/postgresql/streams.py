@@ -10,7 +10,7 @@ from typing import Final
 import psycopg
 from msgspec import Struct
 
-from postroom.brokers.stream import Entry, StreamChanged
+from postroom.base.wire.stream import Entry, StreamChanged
 from postroom.brokers.tables.trouble import Trouble
 from postroom.brokers.tables.watch import Watch
 from postroom.errors import BrokerError
@@ -103,7 +103,7 @@ class Streams(Watch[Listening, PendingRead]):
 
 
 class Reader:
-    """Implements ``brokers.stream.StreamReader``."""
+    """Implements ``wire.stream.StreamReader``."""
 
     def __init__(self, streams: Streams, stream: str, start: int | None, age: float) -> None:
         self._streams = streams

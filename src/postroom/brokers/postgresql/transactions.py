@@ -20,8 +20,8 @@ from psycopg.conninfo import conninfo_to_dict
 
 from postroom.base.databases.connections import ConnectionTarget, Execute
 from postroom.base.wire.message import Message
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.questions import Cancelling
-from postroom.brokers.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.errors import BrokerError, OutboxError
 

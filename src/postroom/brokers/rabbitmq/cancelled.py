@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.stream import CANCELLED, STREAM_RETENTION
+from postroom.base.wire.stream import CANCELLED, STREAM_RETENTION
 from postroom.errors import BrokerError
 
 from . import streams

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from postroom.base.wire.message import new_id
-from postroom.brokers.stream import Entry, StreamChanged
+from postroom.base.wire.stream import Entry, StreamChanged
 from postroom.errors import BrokerError, SettingsError
 
 from . import messages, topology
@@ -63,7 +63,7 @@ async def last(connection: Connection, stream: str) -> Entry:
 
 
 class RabbitMQStreamReader:
-    """Implements ``brokers.stream.StreamReader``."""
+    """Implements ``wire.stream.StreamReader``."""
 
     def __init__(self, stream: str, start: int | datetime, connect: Connect) -> None:
         self.lost_since: float | None = time.monotonic()

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from postroom.base.wire.headers import key, urgent
 from postroom.base.wire.message import Headers, Message, new_id
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.polling import PollingReader
 from postroom.brokers.questions import AnswerCallback, Question
 from postroom.brokers.segments import SegmentTables
 from postroom.brokers.session import Listener, Session
-from postroom.brokers.stream import Entry, StreamReader
 from postroom.brokers.tables.broker import MOVE_BATCH_SIZE, Stored, TableBroker
 from postroom.brokers.tables.columns import encoded, message
 from postroom.errors import SettingsError

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from postroom.base.system.threads import ServiceThread
 from postroom.base.wire.headers import key, urgent
-from postroom.brokers.stream import is_stream
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.tables.columns import encoded
 from postroom.brokers.tables.publish import MAX_CALLS_PER_COMMIT, NOTIFY_HORIZON, Call, TablePublisher, take
 

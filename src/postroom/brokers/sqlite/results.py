@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from postroom.brokers.tables.results_thread import Query, ResultsThread
+from postroom.base.databases.results_thread import Query, ResultsThread
 from postroom.errors import BrokerError
 
 from . import faults

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from postroom.base.wire.message import Message
-from postroom.brokers.stream import STREAM_RETENTION, Entry, StreamChanged, max_stream_size
+from postroom.base.wire.stream import STREAM_RETENTION, Entry, StreamChanged, max_stream_size
 from postroom.brokers.tables.columns import encoded, message
 
 from . import faults

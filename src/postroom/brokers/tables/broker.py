@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
+from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire.headers import revived
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
@@ -18,7 +19,6 @@ from postroom.errors import BrokerError
 
 from .columns import message
 from .publish import TablePublisher
-from .results_thread import ResultsThread
 
 if TYPE_CHECKING:
     from concurrent.futures import Future  # a process that only publishes does not need these

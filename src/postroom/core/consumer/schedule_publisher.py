@@ -22,12 +22,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_times import Schedule, Tick
 from postroom.base.wire.message import Message
 from postroom.base.wire.tick_ids import tick_id
 from postroom.brokers.base import Broker
 from postroom.core.executor.protocol import QueueDeclaration
-from postroom.core.queues.schedule_doubts import doubt
-from postroom.core.queues.schedule_times import Schedule, Tick
 from postroom.errors import BrokerError, PublishError
 
 from .shared_log import SharedLog

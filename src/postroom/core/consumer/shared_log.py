@@ -13,8 +13,8 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.stream import Entry, StreamReader
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry, StreamReader
 from postroom.errors import BrokerError
 
 T = TypeVar("T")

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Final
 
+from postroom.base import exception_text
+from postroom.base.policy.retry_rule import RetryRule, rule_for
 from postroom.base.policy.verdict import FailureKind
-from postroom.core.queues import exception_text
-from postroom.core.queues.retry_rule import RetryRule, rule_for
-from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
 
 from .main_thread import needs_main_thread
 from .protocol import Failed

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from postroom.base import exception_text
 from postroom.base.text.printable import safe_record
-from postroom.core.queues import exception_text
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.worker_loop import OnLoop
 

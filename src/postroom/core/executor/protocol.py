@@ -18,6 +18,7 @@ from msgspec import Struct, structs
 from postroom.base.databases.connections import ConnectionPool
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.policy.verdict import FailedAttempt
+from postroom.base.schedules.schedule_times import Schedule
 from postroom.base.settings import HistoryOptions
 from postroom.base.text.log_lines import LogStyle
 from postroom.base.url import masked
@@ -26,7 +27,6 @@ from postroom.base.wire.message import Message
 from postroom.core.history.attempt import LogLine
 from postroom.core.queues.assign import Options, WorkerKind
 from postroom.core.queues.queue import Throttle
-from postroom.core.queues.schedule_times import Schedule
 from postroom.core.runtime.extension import QueuePolicy
 
 SOFT_LIMIT = signal.SIGURG

@@ -4,7 +4,7 @@ import ctypes
 import threading
 from collections.abc import Callable
 
-from postroom.core.queues.signals import EventCancelled, TimeLimitReached
+from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.core.runtime import statements
 
 from . import stack

@@ -15,9 +15,9 @@ from msgspec import structs
 
 from postroom.base.settings import HISTORY_OFF, HistoryOptions
 from postroom.base.wire.message import Message, new_id
+from postroom.base.wire.stream import RECENT_SUFFIX
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import GapRow, Segment, SegmentTables
-from postroom.brokers.stream import RECENT_SUFFIX
 from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import BrokerError
 

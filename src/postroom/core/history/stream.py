@@ -9,9 +9,9 @@ from msgspec import Struct
 
 from postroom.base.system.threads import new_lock, on_new_loop
 from postroom.base.wire.message import Message
+from postroom.base.wire.stream import RECENT_SUFFIX, Entry
 from postroom.brokers.base import Broker
 from postroom.brokers.segments import BEGAN, GapRow, Segment, bucket_of
-from postroom.brokers.stream import RECENT_SUFFIX, Entry
 from postroom.brokers.stream_range import read_to
 from postroom.errors import BrokerError, PublishError
 

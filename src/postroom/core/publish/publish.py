@@ -19,8 +19,8 @@ from postroom.base.wire.message import (
     new_id,
     new_ids,
 )
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import PUBLISH_WINDOW
-from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import running

@@ -9,6 +9,8 @@ from typing import Any, ClassVar, TypeVar, cast, get_args, get_origin
 
 from msgspec import Struct, structs
 
+from postroom.base.policy.retry_rule import RetryRule
+from postroom.base.schedules.schedule_times import Missed, Schedule, Tick, schedule_of
 from postroom.base.system.annotations import signature, type_hint, without_metadata
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import Codec, mentions_pydantic, name_of
@@ -19,8 +21,6 @@ from postroom.errors import DeclarationError
 from . import class_attributes
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
 from .queue import Queue
-from .retry_rule import RetryRule
-from .schedule_times import Missed, Schedule, Tick, schedule_of
 from .worker import BatchWorker, Worker
 
 W = TypeVar("W", bound=Callable[..., Any])

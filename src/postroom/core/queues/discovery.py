@@ -96,7 +96,7 @@ def job_modules(packages: Iterable[str]) -> list[str]:
     existing = [name for name in names if name in sys.modules or importlib.util.find_spec(name)]
     if not existing:
         return []
-    from .module_source import Sources  # late, because most processes do without it
+    from postroom.base.system.module_source import Sources  # late, because most processes do without it
 
     found = filter(None, map(Sources().find, existing))
     modules = [each for module in found for each in (module, *module.descendants(with_folders=True))]

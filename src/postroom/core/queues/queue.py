@@ -19,6 +19,7 @@ from typing import (
 
 from msgspec import Struct
 
+from postroom.base.schedules.schedule_times import UNIT_SECONDS
 from postroom.base.system.annotations import field_names
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import MAX_BODY_BYTES, bounded_key
@@ -26,7 +27,6 @@ from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, WrongPayload, did_you_mean
 
 from .declaring import SourceLine, declares, expect, here, refuse_declaration
-from .schedule_times import UNIT_SECONDS
 
 P = TypeVar("P")
 

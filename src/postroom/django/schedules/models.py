@@ -6,12 +6,12 @@ from django.core.exceptions import ValidationError
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import models, router, transaction
 
+from postroom.base.schedules.schedule_doubts import Doubt, doubt
+from postroom.base.schedules.schedule_times import Schedule as Times
+from postroom.base.schedules.schedule_times import check_timezone, cron, schedule_of
 from postroom.base.wire.tick_ids import tick_id
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues.registry import find_queue
-from postroom.core.queues.schedule_doubts import Doubt, doubt
-from postroom.core.queues.schedule_times import Schedule as Times
-from postroom.core.queues.schedule_times import check_timezone, cron, schedule_of
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
 
 from . import payload_checks

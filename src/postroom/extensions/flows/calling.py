@@ -8,9 +8,9 @@ from contextvars import ContextVar, copy_context
 from functools import cache
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
-from postroom.core.queues.signals import EventCancelled, TimeLimitReached
 from postroom.core.runtime.attempt import Attempt, running
 from postroom.core.runtime.runtime import current
 from postroom.core.runtime.statements import StatementScope

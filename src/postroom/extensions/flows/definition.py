@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from postroom.base.policy.retry_rule import RetryRule
 from postroom.core.queues.queue import Queue
-from postroom.core.queues.retry_rule import RetryRule
 from postroom.errors import DeclarationError
 
 _NAME: Final = re.compile(r"[\w<][\w.<>-]{0,99}")

@@ -12,13 +12,13 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec import Struct, structs
 
+from postroom.base.signals import EventCancelled, Retry
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.reply import WrongReply
 from postroom.core.publish.publish import new_message
-from postroom.core.queues.signals import EventCancelled, Retry
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, StepFailed

@@ -6,10 +6,10 @@ from functools import partial
 from typing import Any
 
 from postroom.base.policy.verdict import FailedAttempt, FailureKind
+from postroom.base.signals import Drop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
 from postroom.core.queues.registry import assignments, find_queue
-from postroom.core.queues.signals import Drop
 from postroom.core.runtime.attempt import Attempt
 from postroom.core.runtime.erasure import Erasure
 from postroom.core.runtime.extension import CancelRequest, Extension, Handler

@@ -5,11 +5,11 @@ from typing import Final
 
 import msgspec
 
+from postroom.base import exception_text
+from postroom.base.policy.retry_rule import RetryRule, rule_for
+from postroom.base.signals import Bury, Signal, TimeLimitReached
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.core.queues import exception_text
-from postroom.core.queues.retry_rule import RetryRule, rule_for
-from postroom.core.queues.signals import Bury, Signal, TimeLimitReached
 from postroom.errors import StepFailed
 
 FAILURES: Final = (Exception, TimeLimitReached, SystemExit)

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
+from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
 from postroom.core.queues.project import is_own_package
-from postroom.core.queues.signals import NeedsNewerCode
 from postroom.errors import DeclarationError, PostroomError
 
 from .values import ANY, UncheckedType, ValueType, encoded, restored

@@ -8,10 +8,10 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from postroom.base.databases.results_thread import ResultsThread
+from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.tables.results_thread import ResultsThread
-from postroom.core.queues.signals import Drop, Retry
 from postroom.core.runtime.attempt import Attempt
 from postroom.errors import BrokerError
 from postroom.extensions.results.results import MAX_RETENTION, Row

@@ -7,8 +7,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
 
+from postroom.base.signals import Retry
 from postroom.core.queues.queue import Queue
-from postroom.core.queues.signals import Retry
 from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import StepFailed
 

@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
+from postroom.base.wire.stream import STREAM_SUFFIX
 from postroom.brokers.base import ResultsTable
-from postroom.brokers.stream import STREAM_SUFFIX
 from postroom.extensions.results.results import DEFAULT_RETENTION, Results
 from postroom.extensions.results.states import ResultState
 

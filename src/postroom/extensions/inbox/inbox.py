@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from postroom.base.databases.dialect import NOW, Dialect, code_of
-from postroom.core.queues.signals import Retry
+from postroom.base.signals import Retry
 
 from .cleanup import Cleanup, Execute
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from msgspec import Struct, structs
 
+from postroom.base.databases.results_thread import UNLESS_LOCKED, ResultsThread
 from postroom.brokers.base import Broker, ResultsTable
-from postroom.brokers.tables.results_thread import UNLESS_LOCKED, ResultsThread
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import HOW_TO_GIVE, Unsupported
 

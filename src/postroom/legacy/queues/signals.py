@@ -1,5 +1,5 @@
 """The path of these exceptions in the results of Django's and Celery's tasks, since release 9828227."""
 
-from postroom.core.queues.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
+from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Retry, TimeLimitReached
 
 __all__ = ["Bury", "Drop", "EventCancelled", "NeedsNewerCode", "Retry", "TimeLimitReached"]

@@ -17,10 +17,10 @@ from msgspec import Struct, structs
 from postroom.base.system.threads import in_background, on_new_loop
 from postroom.base.text.matching import Value
 from postroom.base.text.printable import safe
+from postroom.base.wire import stream
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers import stream
+from postroom.base.wire.stream import STREAM_RETENTION, STREAM_SUFFIX
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import STREAM_RETENTION, STREAM_SUFFIX
 from postroom.errors import BrokerError
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import ResultState

@@ -14,13 +14,13 @@ from postroom.base.policy import checks
 from postroom.base.policy.checks import CheckState, Level, letters, working
 from postroom.base.policy.report import stranger
 from postroom.base.problem import Problem
+from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.settings import DJANGO, SETTINGS, Settings
 from postroom.base.url import masked
 from postroom.base.wire.decodable import trouble
 from postroom.brokers.base import Broker
 from postroom.core.queues import registry, unused_broker
 from postroom.core.queues.project import packages
-from postroom.core.queues.schedule_doubts import doubt
 from postroom.core.runtime import runtime
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import new_broker, settings

@@ -9,8 +9,8 @@ from msgspec import Struct, structs
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import longest
 from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker, Figures, MissingQueue
-from postroom.brokers.stream import is_stream
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow

@@ -16,8 +16,8 @@ from typing import Final, Generic, Self, TypeVar
 import msgspec
 
 from postroom.base.system.threads import Lock, new_lock, start
+from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry
 from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord, Outcomes, outcomes_of
 from postroom.errors import BrokerError
 

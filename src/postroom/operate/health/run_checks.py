@@ -12,8 +12,8 @@ from postroom.base.formatting import counted
 from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.base.problem import Problem
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker, Figures
-from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError, PostroomError

@@ -2,11 +2,11 @@
 
 from datetime import UTC, datetime
 
+from postroom.base.schedules.schedule_times import Tick
 from postroom.brokers.base import Broker
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues import registry
-from postroom.core.queues.schedule_times import Tick
 from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, did_you_mean

@@ -16,7 +16,7 @@ from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.test import override_settings
 
-from postroom.core.queues.signals import TimeLimitReached
+from postroom.base.signals import TimeLimitReached
 from postroom.django import connections as module
 from postroom.django.connections import with_fresh_connections
 

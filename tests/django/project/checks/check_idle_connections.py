@@ -17,7 +17,7 @@ from django.db.backends.signals import connection_created
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from postroom.core.queues.signals import TimeLimitReached
+from postroom.base.signals import TimeLimitReached
 from postroom.django import idle_connections
 from postroom.django.connections import close_all, with_fresh_connections
 from testbed.proxy import Proxy

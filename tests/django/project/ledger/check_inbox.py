@@ -23,13 +23,13 @@ from postroom import (
     event_status,
     queue_json_publish,
 )
+from postroom.base.signals import TimeLimitReached
 from postroom.core.executor.consume import consume_one
 from postroom.core.executor.protocol import Done, Item, Scoreboard, Up, new_scoreboard_file
 from postroom.core.executor.report import OutcomeReport
 from postroom.core.executor.runner import QueueRunner
 from postroom.core.executor.slot import Slot
 from postroom.core.queues import registry
-from postroom.core.queues.signals import TimeLimitReached
 from postroom.core.runtime import runtime
 from postroom.django.connections import FreshConnections
 from postroom.django.inbox import Inbox

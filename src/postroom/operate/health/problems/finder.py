@@ -8,8 +8,8 @@ from typing import Final, Generic, TypeVar
 from postroom.base.formatting import first_line
 from postroom.base.policy.checks import SEVERITY, CheckState, Level
 from postroom.base.problem import BACKLOGS, Problem
+from postroom.base.wire.stream import is_stream
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import is_stream
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.core.runtime.runtime import current, settings

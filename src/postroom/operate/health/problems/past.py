@@ -9,8 +9,8 @@ from msgspec import Struct
 from postroom.base.policy.backlog import Minute
 from postroom.base.policy.cut_offs import CutOff
 from postroom.base.system.threads import on_new_loop
+from postroom.base.wire.stream import Entry
 from postroom.brokers.base import Broker
-from postroom.brokers.stream import Entry
 from postroom.brokers.stream_range import read_to
 from postroom.core.consumer.metrics_records import METRICS, Outcomes
 

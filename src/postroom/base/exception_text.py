@@ -11,7 +11,7 @@ from postroom.base.wire import headers
 MAX_ERROR_LENGTH: Final = 1000
 MAX_TRACEBACK_LENGTH: Final = 16_384
 
-_OURS: Final = os.path.normpath(f"{headers.__file__}/../../..")
+_OURS: Final = os.path.normpath(f"{__file__}/../..")
 """The folder of the package ``postroom``."""
 _AROUND_WORKERS: Final = tuple(
     f"{_OURS}/{part}" for part in ("core/executor/", "extensions/", "core/queues/middleware.py", "django/inbox.py")

@@ -9,9 +9,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from postroom import Queue, Tick, assign_queue, cron
+from postroom.base.schedules.schedule_doubts import doubt
+from postroom.base.schedules.schedule_times import Schedule
 from postroom.core.queues import registry
-from postroom.core.queues.schedule_doubts import doubt
-from postroom.core.queues.schedule_times import Schedule
 from postroom.core.runtime import runtime
 from postroom.errors import DeclarationError
 from postroom.operate.health.doctor import diagnose_application
