@@ -136,13 +136,30 @@ class Broker(ABC):
     other_processes = True
     """Whether other processes see the queues, and events outlive this process."""
 
-    sees_inside = True
-    """Whether the broker can inspect and delete single events in a queue. If it cannot:
+    keeps_positions = True
+    """Whether a returned event keeps its position, and only a crash increases its count of returns. Otherwise
+    ``give_back`` and ``peek`` may increase it too, and ``reschedule`` and ``bury`` are not atomic: a crash can leave
+    both the event and its copy."""
 
-    - ``queues`` and ``figures`` are incomplete, ``find`` misses ready events, and ``purge`` leaves delayed events.
-    - ``cancel`` records a waiting event in the stream ``CANCELLED``, and the consumer that receives it drops it.
-    - Returned events lose their positions, and ``give_back`` and ``peek`` may increase their count of returns.
-    - ``reschedule`` and ``bury`` are not atomic: a crash can leave both the event and its copy."""
+    knows_consumers = True
+    """Whether the broker knows each consumer, also one that is stopping, and so can tell when all have answered."""
+
+    lists_queues = True
+    """Whether ``queues`` is complete without further settings."""
+
+    counts_exactly = True
+    """Whether ``figures`` counts a queue's delayed events and those in hand, and ``delayed`` is exact."""
+
+    shows_events = True
+    """Whether ``find`` and ``browse`` see every event, and reading has no effect on it. Otherwise ``find`` misses
+    ready events, ``browse`` misses those in hand, and reading an event counts as delivering it."""
+
+    polls_cheaply = True
+    """Whether reading the figures of all queues every few seconds costs the broker next to nothing."""
+
+    deletes_events = True
+    """Whether the broker can delete a single waiting event. Otherwise ``cancel`` records it in the stream
+    ``CANCELLED`` for the consumer that receives it to drop it, and ``purge`` leaves delayed events."""
 
     file: "Path | None" = None
     """The file that stores the queues, if there is one."""
@@ -217,9 +234,9 @@ class Broker(ABC):
         """Returns the workers' state from the consumers of some queues, within ``seconds``. Raises BrokerError.
 
         ``expected`` maps each queue to its number of consumers, which lacks those that are stopping. A broker that
-        ``sees_inside`` knows these too, and waits for them. Another returns when the expected number has answered,
-        or, with ``everyone``, waits for the whole time."""
-        everyone = everyone or self.sees_inside
+        ``knows_consumers`` waits for these too. Another returns when the expected number has answered, or,
+        with ``everyone``, waits for the whole time."""
+        everyone = everyone or self.knows_consumers
         found: dict[tuple[str, str, str], WorkerReport] = {}
 
         def take(consumer: str, answer: Answer) -> bool:
@@ -304,7 +321,7 @@ class Broker(ABC):
 
     def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
         """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true. The ready ones include
-        those in hand, if the broker can read them. Without ``sees_inside``, they are only the first ``MAX_PEEKED``
+        those in hand, if the broker can read them. Without ``shows_events``, they are only the first ``MAX_PEEKED``
         that have no key. Raises BrokerError."""
 
         def judge(letter: Message) -> SweepAction:
@@ -318,7 +335,9 @@ class Broker(ABC):
         elif state is EventState.DELAYED:
             any(visit(Browsed(state, each, due)) for due, each in self.peek_delayed(queue, 1 << 62))
         else:
-            any(visit(Browsed(state, each)) for each in self.peek(queue, 1 << 62 if self.sees_inside else MAX_PEEKED))
+            any(
+                visit(Browsed(state, each)) for each in self.peek(queue, 1 << 62 if self.shows_events else MAX_PEEKED)
+            )
 
     @abstractmethod
     def make_due(self, queue: str, which: Callable[[Message], bool]) -> int:

@@ -55,7 +55,7 @@ def _streams(queues: list[str], broker: Broker) -> Iterator[str]:
             yield HISTORY
         if settings().live_secret is not None:
             yield from (EVENTS, REVOKED, heartbeat.STREAM)
-        if not broker.sees_inside:
+        if not broker.deletes_events:
             yield from (CANCELLED, AUDIT_STREAM)
         if settings().alerts is not None:
             yield ALERTS_STREAM

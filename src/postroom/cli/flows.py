@@ -64,7 +64,7 @@ def run(args: Any) -> None:
 
 def _count(broker: Broker, args: Any) -> None:
     names = known_queues(broker)
-    if not names and not broker.sees_inside:
+    if not names and not broker.lists_queues:
         raise PostroomError("which queues? Name one, or the application with --app MODULE (or POSTROOM_APP)")
     counts = count_flows(broker, names)
     if args.json:

@@ -71,7 +71,7 @@ def _status(declared: Queue[Any], event_id: str) -> EventStatus:
     if not may_be_id(queue, event_id):
         return EventStatus("unknown")
     found = known_status(queue, event_id)
-    if found is None and not broker().sees_inside:
+    if found is None and not broker().shows_events:
         with suppress(MissingQueue):
             if outcomes.kept_for(queue) and broker().figures(queue).ready:
                 return EventStatus("ready")  # it is probably among them, because it has not ended

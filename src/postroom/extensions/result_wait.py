@@ -185,7 +185,7 @@ def _whereabouts(status: EventStatus | None) -> str:
     if status is not None and status.state in _STILL:
         return _STILL[status.state] + (f" (the last attempt failed with {status.error})" if status.error else "")
     unseen = (
-        "it is not in its queue" if broker().sees_inside else "it may wait in its queue, which RabbitMQ cannot show"
+        "it is not in its queue" if broker().shows_events else "it may wait in its queue, which RabbitMQ cannot show"
     )
     return (
         f"{unseen}. It may be in an open transaction or in the outbox, it may have been cancelled or deleted, its "

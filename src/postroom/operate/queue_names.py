@@ -23,7 +23,7 @@ def require_queue(broker: Broker, queue: str) -> None:
         its = queue.removesuffix(DEAD_SUFFIX)
         raise UnknownQueue(f"{queue!r} has the dead letters of the queue {its!r}: postroom dead list {its}")
     names = known_queues(broker)
-    if queue in names or not (names or broker.sees_inside):
+    if queue in names or not (names or broker.lists_queues):
         return
     with suppress(BrokerError):
         if queue in broker.without_queue():  # events wait for it, although it was deleted and is not declared

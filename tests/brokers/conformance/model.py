@@ -61,7 +61,7 @@ class Model:
             assert not ahead, "delivered before an older one"
         if event.crashes:
             assert delivery.returns >= 1, "a return was not counted"
-        elif not event.given_back or self._site.sees_inside:
+        elif not event.given_back or self._site.can.keeps_positions:
             assert delivery.returns == 0, "counted without a return"
         event.state, event.delayed = IN_HAND, False
 
@@ -106,7 +106,7 @@ class Model:
             places.append(event.place)
         certain = [place for place in places if place is not None]
         assert certain == sorted(certain), "peek shows them in another order"
-        if not self._site.sees_inside:
+        if not self._site.can.shows_events:
             # What RabbitMQ's peek has looked at was given back: counted, and behind what was given back before.
             for event in self._of(WAITING):
                 if event.given_back:
@@ -147,7 +147,7 @@ class Model:
 
     def _returned(self, event: Event) -> None:
         event.state = WAITING
-        if not self._site.sees_inside:
+        if not self._site.can.keeps_positions:
             event.place = None
 
     def _next(self) -> int:

@@ -51,8 +51,9 @@ class Site:
         return connect(self.url).other_processes
 
     @property
-    def sees_inside(self) -> bool:
-        return connect(self.url).sees_inside
+    def can(self) -> Broker:
+        """An unconnected broker of this kind, which states its abilities."""
+        return connect(self.url)
 
     def broker(self) -> Broker:
         """A broker object of its own, closed after the test."""

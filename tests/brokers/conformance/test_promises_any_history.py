@@ -104,7 +104,7 @@ class History(RuleBasedStateMachine):
     @precondition(lambda self: self.in_hand)
     @rule()
     def crash(self) -> None:
-        if not self.site.sees_inside:
+        if not self.site.can.keeps_positions:
             # A crash too soon rightly leaves two, and nothing shows when it is late enough.
             time.sleep(max(0.0, self.replaced + UNDERWAY - time.time()))
         self.consumer.crash()
@@ -122,11 +122,11 @@ class History(RuleBasedStateMachine):
     @rule()
     def purge(self) -> None:
         self.until_ready()
-        if not self.site.sees_inside:
+        if not self.site.can.deletes_events:
             self.until_all_are_ready()
         least, most = self.model.certainly_ready(), self.model.most_waiting()
         purged = self.broker.purge(self.queue)
-        if self.site.sees_inside:
+        if self.site.can.deletes_events:
             least = self.model.waiting()
         assert least <= purged <= most, f"purged {purged}, which should be {least} to {most}"
         self.model.purged()

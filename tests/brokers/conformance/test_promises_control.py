@@ -120,7 +120,7 @@ def test_peek_consumes_nothing_and_keeps_the_order(site: Site, broker: Broker, q
         eventually(lambda: broker.figures(queue).ready == 20, "all are ready")
     got = site.consumer().take(queue, 20)
     assert ids(got) == ids(sent)
-    assert not any(delivery.returns for delivery in got) or not site.sees_inside
+    assert not any(delivery.returns for delivery in got) or not site.can.shows_events
 
 
 def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker, queue: str) -> None:
@@ -143,7 +143,7 @@ def test_browsing_reads_each_state_and_can_stop_early(site: Site, broker: Broker
     seen = browse(EventState.READY)
     assert [each.message.id for each in seen if each.state is EventState.READY] == ids(sent[2:])
     held = [each.message.id for each in seen if each.state is EventState.IN_HAND]
-    assert held == (ids(sent[:2]) if site.sees_inside and site.other_processes else [])
+    assert held == (ids(sent[:2]) if site.can.shows_events and site.other_processes else [])
     assert {each.message.id for each in browse(EventState.DELAYED)} == set(ids(later))
     assert [each.message.id for each in browse(EventState.DEAD, 2)] == ids(dead[:2])
     eventually(lambda: broker.figures(queue).dead == 3, "all dead letters are still there")
@@ -176,7 +176,7 @@ def test_purge_spares_what_is_in_hand(site: Site, broker: Broker, queue: str) ->
 def test_purge_takes_delayed_events_where_it_can_tell_them(site: Site, broker: Broker, queue: str) -> None:
     broker.publish(queue, messages(3), 0.5, 30)
     broker.publish(queue, messages(2), 0, 30)
-    if not site.sees_inside:
+    if not site.can.deletes_events:
         assert broker.purge(queue) == 2
         eventually(lambda: broker.figures(queue).ready == 3, "the delayed events come all the same")
         return
@@ -287,15 +287,15 @@ def test_the_figures_tell_each_state(site: Site, broker: Broker, queue: str) -> 
     figures = broker.figures(queue)
     assert figures == Figures(
         ready=3,
-        in_hand=3 if site.sees_inside else None,
-        delayed=2 if site.sees_inside else None,
+        in_hand=3 if site.can.counts_exactly else None,
+        delayed=2 if site.can.counts_exactly else None,
         dead=1,
         consumers=1,
         oldest=figures.oldest,
         paused=False,
     )
     assert figures.oldest is None or 0 <= figures.oldest < PATIENCE
-    if site.sees_inside:
+    if site.can.lists_queues:
         assert queue in broker.queues()
         assert not [name for name in broker.queues() if name.endswith(".dead")]
     else:
@@ -346,7 +346,7 @@ def test_a_consumer_that_has_unsubscribed_reports_too(site: Site, broker: Broker
     eventually(lambda: broker.figures(queue).consumers == 2, "both are subscribed")
     stopping.unsubscribe(queue)
     eventually(lambda: broker.figures(queue).consumers == 1, "one has unsubscribed")
-    seconds = PATIENCE if broker.sees_inside else 0.5
+    seconds = PATIENCE if broker.knows_consumers else 0.5
     eventually(lambda: len(broker.reports({queue: 1}, seconds, everyone=True)) == 2, "both have answered")
 
 
@@ -376,7 +376,7 @@ def test_the_consumer_that_has_an_event_is_asked_to_cancel_it(site: Site, broker
 
 @pytest.mark.parametrize("running", [False, True])
 def test_a_cancellation_outlasts_the_consumer_that_has_confirmed_it(site, broker, queue, running):
-    if not broker.sees_inside:
+    if not broker.deletes_events:
         pytest.skip("only the consumer can delete an event that it holds")
     broker.publish(queue, sent := messages(2), 0, PATIENCE)
     lost = site.consumer()
@@ -416,7 +416,7 @@ def test_an_event_is_found_wherever_it_is(site: Site, broker: Broker, queue: str
     assert 2900 < found.due <= 3001
     assert (found := broker.find(queue, dead.id)) is not None
     assert (found.state, found.headers) == ("dead", {past.REASON: "too old"})
-    if site.sees_inside:
+    if site.can.shows_events:
         found_in = [(its := broker.find(queue, each.id)) and its.state for each in (held, ready)]
         assert found_in == ["in hand", "ready"]
     assert broker.find(queue, "unknown") is None

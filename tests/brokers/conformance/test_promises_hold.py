@@ -56,7 +56,7 @@ def test_what_a_dead_consumer_held_comes_back_counted(site: Site, broker: Broker
     back = heir.next(queue, 5)
     assert time.monotonic() - start < site.back_within + NOISE
     assert sorted(ids(back)) == sorted(ids(sent))
-    assert ids(back) == ids(sent) or not site.sees_inside
+    assert ids(back) == ids(sent) or not site.can.keeps_positions
     assert all(delivery.returns >= 1 for delivery in back)
 
 
@@ -80,7 +80,7 @@ def test_given_back_events_are_where_they_were(site: Site, broker: Broker, queue
     eventually(lambda: broker.figures(queue).ready == 6, "all are ready")
     again = consumer.take(queue, 6)
     assert ids(again) == ids(sent)
-    if site.sees_inside:
+    if site.can.keeps_positions:
         assert [delivery.returns for delivery in again] == [0] * 6
 
 
@@ -91,7 +91,7 @@ def test_closing_gives_back_what_is_in_hand(site: Site, broker: Broker, queue: s
     consumer.close()
     again = site.consumer().take(queue, 6)
     assert ids(again) == ids(sent)
-    assert not any(delivery.returns for delivery in again) or not site.sees_inside
+    assert not any(delivery.returns for delivery in again) or not site.can.keeps_positions
 
 
 def test_a_rescheduled_event_is_replaced_by_one_copy(site: Site, broker: Broker, queue: str) -> None:

@@ -132,7 +132,7 @@ def test_body_and_headers_arrive_as_they_were_sent(site: Site, broker: Broker, q
         assert types == {name: type(value) for name, value in headers.items()}
         assert got.published == pytest.approx(sent.published, abs=1e-6)
     assert delivery.queue == queue
-    assert delivery.returns == 0 or not site.sees_inside
+    assert delivery.returns == 0 or not site.can.keeps_positions
 
 
 def test_an_empty_body_is_a_body(site: Site, broker: Broker, queue: str) -> None:
@@ -265,6 +265,6 @@ def test_an_unreachable_broker_is_an_error_in_time(site: Site, queue: str) -> No
 def test_delayed_events_are_counted(site: Site, broker: Broker, queue: str) -> None:
     before = broker.delayed()
     broker.publish(queue, messages(3), 1.2, 30)
-    assert broker.delayed() >= before + 3 or not site.sees_inside
+    assert broker.delayed() >= before + 3 or not site.can.counts_exactly
     eventually(lambda: broker.figures(queue).ready == 3, "the delayed events are ready")
     assert broker.peek(queue, 10)

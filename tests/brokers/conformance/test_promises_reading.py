@@ -33,7 +33,7 @@ class Stock:
 
     def __init__(self, site: Site, broker: Broker, queue: str) -> None:
         self.queue = queue
-        self.sees_inside = broker.sees_inside
+        self.can = broker
         self.began = time.monotonic()
         self.dead = [event(number, attempts=3) for number in range(4)]
         retry = event(4, attempts=2)
@@ -61,7 +61,7 @@ class Stock:
 
     def figures(self, broker: Broker, draw: random.Random) -> None:
         figures = broker.figures(self.queue)
-        if self.sees_inside:  # other brokers do not count the events that a reader holds
+        if self.can.shows_events:  # other brokers do not count the events that a reader holds
             assert (figures.ready, figures.delayed, figures.dead) == (
                 len(self.ready),
                 len(self.later),
@@ -69,7 +69,7 @@ class Stock:
             )
 
     def delayed(self, broker: Broker, draw: random.Random) -> None:
-        assert broker.delayed() >= len(self.later) or not self.sees_inside
+        assert broker.delayed() >= len(self.later) or not self.can.counts_exactly
 
     def peek(self, broker: Broker, draw: random.Random) -> None:
         limit = draw.choice([1, 3, 100])
@@ -100,7 +100,7 @@ class Stock:
 
     def find_ready(self, broker: Broker, draw: random.Random) -> None:
         found = broker.find(self.queue, draw.choice(self.ready).id)
-        assert (found and found.state) is (EventState.READY if self.sees_inside else None)
+        assert (found and found.state) is (EventState.READY if self.can.shows_events else None)
 
     def browse_dead(self, broker: Broker, draw: random.Random) -> None:
         limit = draw.choice([1, 100])
@@ -136,7 +136,7 @@ class Stock:
         return seen
 
     def _check_ready(self, seen: list[Message], limit: int) -> None:
-        if self.sees_inside:
+        if self.can.shows_events:
             assert [essence(each) for each in seen] == [essence(each) for each in self.ready[:limit]]
         else:  # another reader may hold some of them
             assert {essence(each) for each in seen} <= {essence(each) for each in self.ready}
@@ -203,7 +203,7 @@ def test_reading_changes_nothing_and_misses_nothing(
         delivered = consumer.take(queue, len(stock.ready), prefetch=100)
         assert sorted(essence(each.message) for each in delivered) == sorted(essence(each) for each in stock.ready)
         assert consumer.rest() == []
-        if site.sees_inside:  # on other brokers, ``peek`` returns the events to the queue
+        if site.can.shows_events:  # on other brokers, ``peek`` returns the events to the queue
             assert ids(delivered) == ids(stock.ready)
             assert not any(each.returns for each in delivered)
         assert not wrong, "\n".join(wrong)

@@ -131,7 +131,7 @@ def test_consumers_that_answer_from_sockets_without_a_name_are_counted_apart(dat
                 nameless.sendto(msgspec.json.encode(report), asker)
 
     class Asking(MemoryBroker):
-        sees_inside = False  # so it stops at the expected number: these answers do not say when they are complete
+        knows_consumers = False  # so it stops at the expected number: these answers do not say when they are complete
 
         def ask(self, question, seconds, take) -> None:
             questions.ask(database, {consumer.address}, question, seconds, take)

@@ -60,7 +60,7 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
     (project.folder / "shop" / "queues.py").write_text(APPLICATION.format(orders=orders, mails=mails))
     (project.folder / "shop" / "workers.py").write_text("")
     broker = connect(project.broker)
-    sees_inside = broker.sees_inside
+    shows_events = broker.shows_events
     events = [event({"order": 4711, "do": do}) for do in ("mail", "bury", "hang")]
     broker.publish(orders, [event({"order": 47110, "do": "bury"}), *events], 0, PATIENCE)
     broker.publish(orders, [event({"order": 4711, "do": "later"})], 3600, PATIENCE)
@@ -75,14 +75,14 @@ def test_an_order_is_found_in_every_state_and_its_event_tells_its_story(project:
     try:
         eventually((project.folder / "hangs").exists, consumer)
         eventually(lambda: found(events[2].id) == [("running", orders)], consumer)
-        eventually(lambda: found("4711") == everywhere + [("running", orders)] * sees_inside, consumer)
+        eventually(lambda: found("4711") == everywhere + [("running", orders)] * shows_events, consumer)
     finally:
         (project.folder / "go").touch()
         consumer.terminate()
         consumer.communicate(timeout=PATIENCE)
     told = json.loads(project.ok("event", events[0].id, "--json"))
     assert [each["outcome"] for each in told["attempts"]] == ["consumed"]
-    if sees_inside:
+    if shows_events:
         assert [each["id"] for each in told["children"]] == ["the-mail"]
         assert told["payload"] == {"order": 4711, "do": "mail"}
         assert "working on 4711" in project.ok("event", orders, events[0].id)

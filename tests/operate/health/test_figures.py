@@ -49,7 +49,7 @@ def test_the_workers_name_the_queues_that_the_broker_cannot_list(
     Queue("orders")
     imported: list[object] = []
     runtime.current().registry.find_workers_with(lambda: imported.append(Queue("mail")))
-    monkeypatch.setattr(runtime.broker(), "sees_inside", False)
+    monkeypatch.setattr(runtime.broker(), "lists_queues", False)
     assert list(queue_figures()) == ["mail", "orders"]
 
 

@@ -71,7 +71,7 @@ def test_what_is_no_queue_is_not_asked_for_as_one(name: str, said: str) -> None:
     """RabbitMQ would answer that it is declared otherwise, and has to be deleted."""
 
     class Unlisted(MemoryBroker):
-        sees_inside = False
+        lists_queues = False
 
     with pytest.raises(UnknownQueue, match=said):
         list_queues(Unlisted("memory://unlisted"), [name], [])

@@ -69,7 +69,13 @@ class RabbitMQBroker(Broker):
     and ``rate``. Delays are rounded up to whole seconds, and can be 388 days at most.
     """
 
-    sees_inside = False
+    keeps_positions = False
+    knows_consumers = False
+    lists_queues = False
+    counts_exactly = False
+    shows_events = False
+    polls_cheaply = False
+    deletes_events = False
 
     def __init__(
         self, url: str, secrets: str | None, management: str | None = None, program: str = "postroom"

@@ -46,7 +46,7 @@ class Watch:
     def __init__(self, broker: Broker) -> None:
         self.broker = broker
         self.history = MetricsReader(broker)
-        self._every = REFRESH_INTERVAL if broker.sees_inside else REMOTE_REFRESH_INTERVAL
+        self._every = REFRESH_INTERVAL if broker.polls_cheaply else REMOTE_REFRESH_INTERVAL
         self.snapshot = Refreshed(self._read, self._every, PAGE_TIMEOUT)
         """The state of all queues, a few seconds old at most if the broker answers in time."""
         self.dead = DeadLetters(broker)

@@ -428,7 +428,7 @@ class Execution:
             return journal.checkpoint(name, StepState.DONE, "", body)
         row = journal.advance(row, StepState.DONE, body)
         store = journal.store
-        if taken.until is not None and store.broker.sees_inside:  # otherwise the timer arrives and is ignored
+        if taken.until is not None and store.broker.deletes_events:  # otherwise the timer arrives and is ignored
             store.call(lambda: store.broker.cancel(store.signals, timer_id(journal.id, journal.record, name), False))
         return row
 

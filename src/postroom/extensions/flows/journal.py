@@ -283,7 +283,7 @@ class Journal:
             return
         if key is not None:
             FlowStore(key.queue).fail_item(key, CANCELLED)
-        if self.store.broker.sees_inside:  # the timer of a sleep, or a retry, may be left
+        if self.store.broker.deletes_events:  # the timer of a sleep, or a retry, may be left
             self.store.call(lambda: self.store.broker.cancel(self.store.queue, self.id, False))
         raise LeaveFunction(Drop("the flow was cancelled"))
 

@@ -113,7 +113,7 @@ class _CoreStores:
         delayed: set[str] = set()
         deleted: set[str] = set()
         # Flows and their steps need more than the deletion of an event.
-        in_one_pass = self._delete and not self._broker.sees_inside and not has_flows
+        in_one_pass = self._delete and not self._broker.deletes_events and not has_flows
 
         def visit(event: Browsed) -> bool:
             read[event.state] += 1
@@ -131,7 +131,7 @@ class _CoreStores:
             self._broker.browse(queue, EventState.READY, visit)
         if figures.consumers and self._broker.delayed():  # an attempt may have failed between the two scans
             self._broker.browse(queue, EventState.DELAYED, visit)
-        if not self._broker.sees_inside and (figures.consumers or figures.ready > read[EventState.READY]):
+        if not self._broker.shows_events and (figures.consumers or figures.ready > read[EventState.READY]):
             hidden = f"the events of {queue} that consumers hold"
             if (unread := figures.ready - read[EventState.READY]) > 0:
                 hidden = f"{counted(unread, 'ready event')} of {queue}, nor those that consumers hold"

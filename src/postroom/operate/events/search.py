@@ -126,7 +126,7 @@ def search_events(
     until, names = time.monotonic() + seconds, known_queues(broker)
     queues = [query.queue] if query.queue else names
     run = _Search(broker, query, queues, limit, until, keep)
-    if not queues and not broker.sees_inside:
+    if not queues and not broker.lists_queues:
         run.result.gaps.append("RabbitMQ does not list its queues: name one, or the application with --app MODULE.")
     of_flows = [queue for queue in queues if queue + SIGNALS_SUFFIX in names]
     if "flow" in query.states and not query.parent:
@@ -229,8 +229,8 @@ class _Search:
     def queues(self) -> None:
         """Reads the small places first, so that a large one takes only the time that is left."""
         wanted, places, consumers = self._query.states, [], {}
-        delayed = 0 if self._broker.sees_inside or "delayed" not in wanted else self._broker.delayed()
-        if not self._broker.sees_inside and len(wanted) > 2 and (self._query.parent or self._is_list):
+        delayed = 0 if self._broker.counts_exactly or "delayed" not in wanted else self._broker.delayed()
+        if not self._broker.shows_events and len(wanted) > 2 and (self._query.parent or self._is_list):
             # Nobody has asked for these, and to read them would hold up the consumers.
             wanted, delayed = ("running", "dead"), 0
             self.result.gaps.append("RabbitMQ's ready and delayed events are only read if you search for them.")
@@ -256,7 +256,7 @@ class _Search:
         """Returns how many events each wanted place of a queue has. Events in hand are read with the ready ones.
         ``all_delayed`` stands in for the delayed events on RabbitMQ, which counts only those of all queues."""
         wanted, sizes = self._query.states, {}
-        in_hand = (figures.in_hand or 0) if self._broker.sees_inside else 0
+        in_hand = (figures.in_hand or 0) if self._broker.shows_events else 0
         if "ready" in wanted:
             sizes[EventState.READY] = figures.ready + in_hand
         elif "running" in wanted:
@@ -296,13 +296,15 @@ class _Search:
         else:
             ended = "late"
         of_all = (
-            f"of the {size:,} {state} events of {queue}" if self._broker.sees_inside else f"{state} events of {queue}"
+            f"of the {size:,} {state} events of {queue}"
+            if self._broker.counts_exactly
+            else f"{state} events of {queue}"
         )
         if ended == "full":
             self.result.more.add(str(state))
         elif ended:
             self._cut(f"Only the first {read:,} {of_all} were searched.", str(state))
-        elif state is EventState.READY and not self._broker.sees_inside and read < size:
+        elif state is EventState.READY and not self._broker.shows_events and read < size:
             self.result.more.add("ready")
             self.result.gaps.append(
                 f"Only {read:,} of the {size:,} ready events of {queue} were searched, because RabbitMQ shows only "
@@ -311,7 +313,7 @@ class _Search:
 
     def _in_hand(self, held: dict[tuple[str, str], SearchHit], consumers: dict[str, int]) -> None:
         """Asks the consumers which of the events in hand run. The others are prefetched, and count as ready."""
-        sees = self._broker.sees_inside
+        sees = self._broker.shows_events
         if not (held or (not sees and "running" in self._query.states)):
             return
         holding = {queue for queue, _ in held}

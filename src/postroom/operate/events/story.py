@@ -104,7 +104,7 @@ def event_story(broker: Broker, queue: str, event: str, seconds: float) -> Event
     else:
         left = min(seconds / 2, max(seconds / 4, until - time.monotonic()))
         its.children = search_events(broker, SearchQuery(parent=event), MAX_CHILDREN, left)
-        if its.children.timed_out or not broker.sees_inside:
+        if its.children.timed_out or not broker.shows_events:
             its.gaps.append("Events that it has published may be missing from the list until they have run.")
     return its
 

@@ -48,7 +48,7 @@ def queue_figures(*queues: QueueLike) -> dict[str, QueueFigures]:
     nothing says which queues there are."""
     refuse_on_a_loop("queue_figures", "asyncio.to_thread(queue_figures, …)")
     names = [each if isinstance(each, str) else registry.find_queue(each).name for each in queues]
-    if not names and not broker().sees_inside:
+    if not names and not broker().lists_queues:
         current().registry.import_workers()
     outboxes = read_outboxes()
     try:

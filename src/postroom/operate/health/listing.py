@@ -108,7 +108,7 @@ def _of_broker(
     names = queues or sorted({*known_queues(broker), *waits})
     # Asked first: if the broker is away, this waits for one deadline instead of one per queue.
     delayed = broker.delayed(age)
-    if not names and not broker.sees_inside:
+    if not names and not broker.lists_queues:
         raise PostroomError(
             "RabbitMQ cannot list its queues over AMQP: name the application with --app MODULE, "
             "the queues, or its management API in the setting management"

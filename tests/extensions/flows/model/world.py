@@ -141,7 +141,8 @@ class World:
                 "publish": self.publish,
                 "cancel": partial(self.write, partial(_error, BrokerError), self.broker.cancel),
                 "session": lambda loop, listener, _: WatchedSession(self.broker, loop, listener),
-                "sees_inside": not self.history.blind,
+                "shows_events": not self.history.blind,
+                "deletes_events": not self.history.blind,
             }
             for name, replacement in replacements.items():
                 stack.enter_context(patch.object(self.broker, name, replacement))

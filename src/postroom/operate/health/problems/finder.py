@@ -51,7 +51,7 @@ class ProblemFinder:
         self._letters = Letters(broker)
         self._schedules = _Cached[schedules.Schedules](MAX_AGE)
         self._flows = _Cached[list[Problem]](MAX_AGE)
-        age = 0.0 if broker.sees_inside else MAX_REMOTE_AGE
+        age = 0.0 if broker.polls_cheaply else MAX_REMOTE_AGE
         self._metrics = _Cached[None](age)
         self._without_queue = _Cached[dict[str, int]](age)
         self._surroundings = _Cached[list[Problem]](age)
@@ -114,7 +114,7 @@ class ProblemFinder:
                 "schedules and the application's database were not checked, because no application is named "
                 "with --app"
             )
-        if not self._broker.sees_inside and not self._broker.queues():
+        if not self._broker.lists_queues and not self._broker.queues():
             what = "policies and queues that the application does not declare" if all_queues else "policies"
             is_set = settings().management
             why = ", which does not answer or lists no queue" if is_set else " (the setting management)"

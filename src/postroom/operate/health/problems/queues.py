@@ -95,7 +95,7 @@ def with_cause(problem: Problem, broker: Broker, state: ListedQueue, minutes: Se
     reports = [report for report in state.reports if not report.stopping]
     keys = [report.busiest for report in reports if report.busiest]
     fields = [path for queue in registry.queues() if queue.name == state.queue for path in queue.search_by]
-    if (keys or fields) and broker.sees_inside:  # elsewhere, looking at events counts as delivering them
+    if (keys or fields) and broker.shows_events:  # elsewhere, looking at events counts as delivering them
         keys = [report.busiest for report in reports if report.busiest and report.limited]  # with postponed events
         keys += filter(None, _busiest(broker.peek(state.queue, KEY_SAMPLE), fields))
     found = causes(state.figures.ready, state.figures.oldest, reports, keys, minutes, time.time())
