@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from postroom.base.wire.message import new_id
-from postroom.brokers.base import Figures
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.inspection import Figures
 from testbed import waiting
 from testbed.waiting import PATIENCE
 from tests import forked

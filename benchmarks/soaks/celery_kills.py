@@ -13,7 +13,7 @@ from benchmarks.processes import tree
 from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, kill, scene, serving_executors_of, until
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.waiting import PATIENCE
 
 APP = "benchmarks.apps.celery_killed"

@@ -16,7 +16,8 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.waiting import PATIENCE
 
 QUEUES = ("hostile-single", "hostile-threads", "hostile-tasks", "hostile-batches")

@@ -15,7 +15,7 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.smtp import CUT, SILENT, MailServer
 from testbed.waiting import STARTING
 

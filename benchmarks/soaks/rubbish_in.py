@@ -11,7 +11,7 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 
 
 def run(broker: str, short: bool = False) -> Result:

@@ -12,8 +12,9 @@ from benchmarks.result import Result, progress
 from benchmarks.scene import Scene, scene, until
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id, new_ids
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.consumer.metrics_records import METRICS, Counts, MetricsRecord
 from postroom.errors import BrokerError
 from testbed.rabbit import RabbitNode

@@ -11,7 +11,7 @@ from benchmarks.scene import kill, scene, until
 from benchmarks.soaks.live_resume import SECRET, start_server
 from postroom import configure, send_event
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.live.send import EVENTS, TO
 from postroom.live.token import issue
 from postroom.live.window import position_of

@@ -7,7 +7,7 @@ from benchmarks.peers import ENVIRONMENT, WORKERS
 from benchmarks.scene import Scene
 from benchmarks.speed.bench import PEERS_PYTHON, Bench, Figures
 from benchmarks.speed.c_client import CClient
-from postroom.brokers.base import MissingQueue
+from postroom.brokers.interface.inspection import MissingQueue
 from testbed.rabbit import kill_group
 
 WORK_MICROSECONDS = 120

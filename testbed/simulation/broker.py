@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import Entry
-from postroom.brokers.base import Browsed, EventState
+from postroom.brokers.interface.inspection import Browsed
 from postroom.brokers.memory import MemoryBroker, MemorySession
 from postroom.brokers.questions import Answer, Question
 from postroom.brokers.session import Delivery, Listener

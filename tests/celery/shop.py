@@ -11,8 +11,8 @@ from textwrap import dedent
 from typing import Any
 
 from postroom.base.wire import headers as h
-from postroom.brokers.base import SweepAction
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.waiting import PATIENCE, eventually
 from tests.project import Project
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from typing import get_args
 
 import pytest
 
@@ -20,9 +21,12 @@ from postroom import (
     queue_json_publish,
 )
 from postroom.base.wire.headers import TRACEBACK
+from postroom.base.wire.states import EventState
 from postroom.core.runtime import runtime
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
+from postroom.extensions.event_status import State
+from postroom.operate.events import SEARCH_STATES
 from postroom.testing.room import Room
 
 
@@ -180,3 +184,8 @@ def test_ids_that_no_event_can_have(postroom: Room) -> None:
     for ask in (event_status, cancel_event):
         with pytest.raises(PostroomError, match="event_id 7 for queue 'exports'"):
             ask(exports, 7)
+
+
+def test_its_states_are_those_of_brokers_and_searches():
+    assert set(get_args(State)) == set(EventState) - {EventState.IN_HAND}
+    assert set(SEARCH_STATES) - set(EventState) == {"finished", "flow"}

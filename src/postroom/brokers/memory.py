@@ -20,11 +20,15 @@ from postroom.base.policy.urgent import most_urgent
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import Entry, StreamReader, is_stream
 from postroom.errors import BrokerError, Unsupported
 
-from .base import Broker, EventState, Figures, Found, MoveCallback, SweepAction
+from .base import Broker
 from .finding import risk
+from .interface.administration import MoveCallback
+from .interface.dead_letters import SweepAction
+from .interface.inspection import Figures, Found
 from .pending import Pending
 from .polling import PollingReader
 from .questions import Answer, AnswerCallback, Question

@@ -17,7 +17,8 @@ from kombu.utils.functional import maybe_list
 
 from postroom.base.policy.report import WorkerReport
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
-from postroom.brokers.base import EventState, MissingQueue
+from postroom.base.wire.states import EventState
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.relay.background_relay import relay_of_process
 from postroom.core.runtime.runtime import broker, current, settings
 from postroom.operate.health import list_queues_in_broker

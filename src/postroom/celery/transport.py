@@ -16,7 +16,7 @@ from kombu.exceptions import OperationalError
 from kombu.transport import memory, virtual
 
 from postroom.base.wire.reserved_names import celery_queue
-from postroom.brokers.base import Figures, MissingQueue
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
 

@@ -5,7 +5,8 @@ from typing import Any
 
 from postroom.base.formatting import counted
 from postroom.base.text.printable import show
-from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.operate.events import purge_dead_letters, purge_queue
 

@@ -9,7 +9,8 @@ from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
-from postroom.brokers.base import EventState, MissingQueue
+from postroom.base.wire.states import EventState
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.queues.queue import Queue, QueueLike
 from postroom.core.queues.registry import find_queue
 from postroom.core.runtime.runtime import broker, current
@@ -22,6 +23,7 @@ from .results.results import Row, results
 from .results.states import NOT_ENDED, FlowState, ResultState
 
 State = Literal["delayed", "ready", "running", "waiting", "done", "dead", "unknown"]
+"""The values of ``EventState`` as plain text, which is their public type. An event in hand is ready or running."""
 
 
 class EventStatus(ResponseStruct, frozen=True):

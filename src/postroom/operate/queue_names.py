@@ -4,7 +4,8 @@ from contextlib import suppress
 
 from postroom.base.formatting import counted
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.base import DEAD_SUFFIX, Broker
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.core.queues import registry
 from postroom.errors import BrokerError, UnknownQueue, did_you_mean, job_is_on
 

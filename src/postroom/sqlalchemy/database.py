@@ -15,7 +15,8 @@ from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, ResultsTable
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.storage import ResultsTable
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.outbox.rows import Transaction
 from postroom.core.relay.operations import QueueOperation

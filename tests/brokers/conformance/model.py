@@ -4,7 +4,7 @@ from msgspec import Struct
 
 from postroom.base.wire import headers as past
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 
 from .site import Site

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import ClassVar, Protocol, TypeVar
 
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from testbed.postgres import Postgres
 from testbed.proxy import Proxy

@@ -18,7 +18,7 @@ from hypothesis.stateful import (
 
 from postroom.base.wire import headers as past
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from testbed.waiting import eventually
 from tests.brokers.conformance.model import UNDERWAY, Model

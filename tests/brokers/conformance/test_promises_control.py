@@ -9,7 +9,10 @@ from postroom.base.policy.report import InHand, WorkerReport
 from postroom.base.wire import headers as past
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, SweepAction
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import Cancelling
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters, message, messages, new_queue

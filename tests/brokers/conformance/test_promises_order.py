@@ -6,7 +6,8 @@ import pytest
 
 from postroom.base.wire import headers as past
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer

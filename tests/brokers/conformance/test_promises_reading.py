@@ -10,7 +10,9 @@ import pytest
 
 from postroom.base.wire import headers as past
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, Browsed, EventState
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Browsed
 from postroom.errors import BrokerError
 from testbed.waiting import PATIENCE, eventually
 from tests.brokers.conformance.site import Site, ids, letters

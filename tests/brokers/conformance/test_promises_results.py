@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from postroom.brokers.base import Broker, ResultsTable
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.storage import ResultsTable
 from postroom.extensions.results import results
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import FlowState, ResultState, StepState

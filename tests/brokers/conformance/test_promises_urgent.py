@@ -4,7 +4,8 @@ import time
 
 from postroom.base.wire.headers import LIMIT_KEY, URGENT, rescheduled
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.waiting import eventually
 from tests.brokers.conformance.consumer import Consumer
 from tests.brokers.conformance.site import Site, ids, letters, message, messages

@@ -9,7 +9,8 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from testbed.waiting import eventually
 from tests.brokers.conformance.site import PostgreSQL, ids, message, messages
 

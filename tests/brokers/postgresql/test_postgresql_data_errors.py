@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.extensions.results.results import Results
 from postroom.extensions.results.states import StepState
 from testbed.waiting import eventually

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from postroom.brokers.base import EventState
+from postroom.base.wire.states import EventState
 from postroom.brokers.connect import connect
 from postroom.brokers.rabbitmq import browse
 from postroom.brokers.rabbitmq.amqp.connection import Channel

@@ -11,8 +11,9 @@ import pika
 import pytest
 
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.rabbitmq import topology
 from postroom.brokers.rabbitmq.declaring import QUORUM
 from postroom.errors import SettingsError

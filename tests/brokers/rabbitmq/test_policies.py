@@ -15,8 +15,8 @@ import pytest
 from postroom.base.policy.checks import CheckState
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import SweepAction
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import probes
 from postroom.errors import BrokerError, NotPublished
 from testbed.rabbit import RabbitNode

@@ -21,7 +21,7 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers, Message, new_id
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import address, delays, messages, session
 from postroom.brokers.rabbitmq.amqp import tables
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker

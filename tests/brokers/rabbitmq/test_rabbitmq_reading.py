@@ -11,7 +11,9 @@ import pytest
 
 from postroom import Queue
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, EventState, SweepAction
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.rabbitmq import delays, readers
 from postroom.brokers.rabbitmq.amqp.connection import Connection
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from postroom.base.wire import headers as h
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.rabbitmq import delays, republish, topology
 from postroom.brokers.rabbitmq.broker import RabbitMQBroker
 from postroom.errors import BrokerError

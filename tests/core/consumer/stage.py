@@ -13,8 +13,9 @@ from typing import Any
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.executor.fork import TEMPLATE_NAME
 from testbed.waiting import PATIENCE, eventually
 from testbed.written import whole_lines

@@ -1,7 +1,7 @@
 """Steps that record their effects, and what tests do to flows."""
 
 from postroom import Bury, event_status, queue_json_publish
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime.runtime import broker
 
 effects = []

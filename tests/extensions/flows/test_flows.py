@@ -26,7 +26,7 @@ from postroom import (
     notify_flow,
     queue_json_publish,
 )
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results

@@ -11,7 +11,7 @@ import pytest
 
 from postroom import cancel_event, event_status, list_flows, notify_flow, rewind_flow
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime.runtime import broker
 from postroom.operate.events.flow_details import inspect_flow
 from postroom.testing.room import Room

@@ -15,7 +15,7 @@ from postroom import Bury, Queue, Run, assign_queue, flow, list_flows, queue_jso
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import EventState
+from postroom.base.wire.states import EventState
 from postroom.brokers.connect import connect
 from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import Extension

@@ -10,8 +10,9 @@ import pytest
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.runtime import runtime
 from postroom.extensions.results.results import results_of
 from postroom.extensions.results.states import FlowState, StepState

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from postroom.base.policy.checks import Level
 from postroom.base.policy.report import WorkerReport
-from postroom.brokers.base import Figures, MissingQueue
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.brokers.memory import MemoryBroker
 from postroom.cli.queues import _row
 from postroom.core.outbox.database import Waiting

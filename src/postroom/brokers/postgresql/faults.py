@@ -9,7 +9,7 @@ import psycopg
 from psycopg import errors
 from psycopg.conninfo import conninfo_to_dict
 
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.errors import BrokerError, PostroomError
 
 from . import schema

@@ -14,8 +14,12 @@ from postroom.base.system.threads import on_new_loop
 from postroom.base.url import masked
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import Reply
+from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import CANCELLED, Entry, StreamReader
-from postroom.brokers.base import Broker, EventState, Figures, Found, MissingQueue, MoveCallback, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import Figures, Found, MissingQueue
 from postroom.brokers.questions import AnswerCallback, Cancelling, Question
 from postroom.brokers.session import Listener, Session
 from postroom.errors import BrokerError, PublishError

@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 from . import due_times, messages, readers, topology

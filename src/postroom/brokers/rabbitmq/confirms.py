@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base.system.threads import Lock, new_lock
 from postroom.base.wire.message import Headers, Message
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.errors import BrokerError
 
 from . import messages

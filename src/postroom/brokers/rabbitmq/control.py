@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from postroom.base.system.threads import on_new_loop
 from postroom.base.wire.reserved_names import records_starts
-from postroom.brokers.base import Figures, MoveCallback, SweepAction
+from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 from . import dead_letters, delays, notices, readers, starts, suspects, topology

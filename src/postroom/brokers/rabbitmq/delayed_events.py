@@ -7,7 +7,7 @@ from functools import partial
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import Unsupported
 
 from . import delays, due_times, topology

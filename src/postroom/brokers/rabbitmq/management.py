@@ -13,7 +13,7 @@ from urllib.parse import quote
 from msgspec import Struct
 
 from postroom.base.url import masked, masked_url, split
-from postroom.brokers.base import DEAD_SUFFIX
+from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
 from postroom.errors import BrokerError, SettingsError
 
 from .address import Address, host_and_port, passwords, tls_context

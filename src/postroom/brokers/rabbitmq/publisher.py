@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from postroom.base.system.threads import ServiceThread, gate
 from postroom.base.wire.headers import KEY, LIMIT_KEY, urgent
 from postroom.base.wire.message import MAX_BODY_BYTES, Message
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown, Unsupported
 
 from . import delays, messages, topology

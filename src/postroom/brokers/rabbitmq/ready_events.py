@@ -8,7 +8,7 @@ from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import MAX_PEEKED
+from postroom.brokers.interface.inspection import MAX_PEEKED
 from postroom.errors import BrokerError
 
 from . import dead_letters, due_times, topology

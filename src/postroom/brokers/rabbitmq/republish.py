@@ -11,7 +11,7 @@ from typing import Final
 
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 

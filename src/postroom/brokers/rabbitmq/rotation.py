@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from postroom.base.wire import headers as h
-from postroom.brokers.base import Refused, SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.publishing import Refused
 from postroom.errors import BrokerError
 
 from . import messages, readers

@@ -14,7 +14,7 @@ from postroom.base.system.background_tasks import BackgroundTasks
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.questions import Cancel, Cancelling
 from postroom.brokers.session import Delivery, InHandLimit, Listener, Session
 from postroom.errors import BrokerError, SettingsError

@@ -14,7 +14,7 @@ from typing import Final
 
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.brokers.session import Delivery
 from postroom.errors import BrokerError, SettingsError
 

@@ -15,7 +15,8 @@ from msgspec import structs
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header
 from postroom.base.wire.stream import RECENT_SUFFIX, STREAM_RETENTION, is_stream
-from postroom.brokers.base import DEAD_SUFFIX, MissingQueue
+from postroom.brokers.interface.dead_letters import DEAD_SUFFIX
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.errors import BrokerError
 
 from . import adopted, delays

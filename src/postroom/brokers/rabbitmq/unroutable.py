@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from postroom.base.policy.retry import backoff
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, SettingsError
 
 from . import delays

@@ -13,7 +13,11 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.wire.headers import revived
 from postroom.base.wire.message import Headers, Message
 from postroom.base.wire.reply import Reply
-from postroom.brokers.base import Broker, Browsed, EventState, Figures, Found, MoveCallback, SweepAction
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.administration import MoveCallback
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import Browsed, Figures, Found
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 

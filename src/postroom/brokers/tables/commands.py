@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from postroom.base.wire.message import Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 
 from .sleeper import Sleeper
 

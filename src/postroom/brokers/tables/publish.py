@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from postroom.base.system.threads import Gate, ServiceThread, gate
 from postroom.base.wire.message import Message
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.errors import NotPublished, PublishError, PublishUnknown
 
 TIMEOUT_GRACE: Final = 0.1

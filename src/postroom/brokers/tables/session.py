@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Header, Headers
 from postroom.base.wire.reply import Reply
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.brokers.session import Delivery, Listener, Session
 
 from .broker import TableBroker

@@ -6,7 +6,8 @@ from collections.abc import Collection
 from typing import Final
 
 from postroom.base.policy.report import stranger
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.errors import BrokerError
 

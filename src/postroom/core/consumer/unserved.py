@@ -6,7 +6,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 log = logging.getLogger("postroom")

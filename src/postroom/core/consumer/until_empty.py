@@ -11,7 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.system.threads import in_background
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.errors import BrokerError
 
 from .choice import in_short

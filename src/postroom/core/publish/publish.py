@@ -20,7 +20,7 @@ from postroom.base.wire.message import (
     new_ids,
 )
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.queues import registry
 from postroom.core.queues.queue import Queue
 from postroom.core.runtime.attempt import running

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from postroom.base.databases.tables import MissingTables
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import Gate, ServiceThread, gate, new_lock, start
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import OutboxDatabase
 from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError

@@ -7,7 +7,7 @@ from math import ceil
 from time import monotonic, time
 
 from postroom.base.policy.retry import outbox_delay
-from postroom.brokers.base import PUBLISH_WINDOW
+from postroom.brokers.interface.publishing import PUBLISH_WINDOW
 from postroom.core.outbox.database import MAX_WINDOW_BYTES, OutboxDatabase
 from postroom.core.outbox.rows import Row
 from postroom.core.publish.publish import deliver

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from postroom.base.wire.message import Message
-from postroom.brokers.base import ResultsTable
+from postroom.brokers.interface.storage import ResultsTable
 
 if TYPE_CHECKING:  # ``import postroom`` does without it
     from postroom.base.databases.connections import ConnectionPool

@@ -12,7 +12,7 @@ from functools import cache
 from django.db import DatabaseError, transaction
 
 from postroom.base.schedules.schedule_times import MISSED_AFTER, Tick
-from postroom.brokers.base import Figures
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.publish.publish import queue_json_publish
 from postroom.core.queues.assign import assign_queue
 from postroom.core.queues.registry import find_queue

@@ -17,7 +17,7 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.publish.publish import new_message, send_messages
 from postroom.core.queues.queue import Queue
 from postroom.core.queues.registry import find_assignment

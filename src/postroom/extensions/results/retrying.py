@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 from postroom.base.policy.retry import backoff
 from postroom.base.signals import Retry
 from postroom.base.system.threads import apart
-from postroom.brokers.base import Refused
+from postroom.brokers.interface.publishing import Refused
 from postroom.core.runtime.attempt import running
 from postroom.errors import BrokerError
 

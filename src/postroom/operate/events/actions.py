@@ -13,7 +13,9 @@ from msgspec import Struct, structs
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, Browsed, EventState
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Browsed
 from postroom.extensions.flows.contents import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
@@ -33,16 +35,16 @@ class Action(Struct, frozen=True):
 
 SEARCH_ACTIONS: Final = {
     "retry": Action(
-        ("dead", "delayed"),
+        (EventState.DEAD, EventState.DELAYED),
         "retried",
         "Dead letters are requeued, and events that wait for their next attempt run now.",
     ),
     "cancel": Action(
-        ("ready", "delayed", "flow"),
+        (EventState.READY, EventState.DELAYED, "flow"),
         "cancelled",
         "Events that have not started are deleted for good, and flows that have begun compensate their steps.",
     ),
-    "drop": Action(("dead",), "dropped", "Dead letters are deleted for good."),
+    "drop": Action((EventState.DEAD,), "dropped", "Dead letters are deleted for good."),
 }
 
 
@@ -60,7 +62,7 @@ class Selection(Struct):
 def action_applies(action: str, hit: SearchHit, query: SearchQuery) -> bool:
     """Returns whether the action applies to a hit. An event that was published with a delay is only retried by its
     whole id, so that retrying a customer's events does not send next week's reminder today."""
-    planned = action == "retry" and hit.state == "delayed" and not hit.failed
+    planned = action == "retry" and hit.state == EventState.DELAYED and not hit.failed
     return (
         bool(hit.mark)
         and hit.state in SEARCH_ACTIONS[action].states

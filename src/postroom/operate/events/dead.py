@@ -18,7 +18,9 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody, parse
 from postroom.base.wire.letter import Letter, letter
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, MissingQueue, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import MissingQueue
 from postroom.core.publish.publish import queue_json_publish
 from postroom.errors import BrokerError, PostroomError, WrongPayload
 from postroom.extensions.results.results import results_beside

@@ -15,7 +15,10 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.contents import in_message
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, Browsed, EventState, Figures, MissingQueue, SweepAction
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
+from postroom.brokers.interface.inspection import Browsed, Figures, MissingQueue
 from postroom.brokers.questions import ANSWER_TIMEOUT
 from postroom.core.history.recorder import MAX_RETRY_INTERVALS, WRITE_INTERVAL
 from postroom.core.history.store import store_of

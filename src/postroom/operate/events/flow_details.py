@@ -12,7 +12,9 @@ from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.event import Progress
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, EventState, Found
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Found
 from postroom.core.runtime.runtime import current
 from postroom.extensions.flows.failure import Failure
 from postroom.extensions.flows.fingerprint import source_in
@@ -79,7 +81,7 @@ class FlowEvent(Struct, frozen=True):
     """The event of a flow. ``due``: in how many seconds, if it is delayed. ``error`` and ``traceback``: of its last
     attempt, or why it is dead. ``progress``: what its worker says, if that runs."""
 
-    state: Literal["running", "in hand", "ready", "delayed", "dead"]
+    state: EventState
     due: float = 0.0
     error: str = ""
     traceback: str = ""
@@ -90,13 +92,13 @@ class FlowEvent(Struct, frozen=True):
         """Where it is, or why it is dead, in words."""
         error = first_line(self.error)
         match self.state:
-            case "dead":
+            case EventState.DEAD:
                 return error
-            case "running":
+            case EventState.RUNNING:
                 return f"its worker runs: {progress(self.progress)}" if self.progress else "its worker runs"
-            case "delayed":
+            case EventState.DELAYED:
                 return f"next attempt in {span(self.due)}, after {error}" if error else f"due in {span(self.due)}"
-            case "ready":
+            case EventState.READY:
                 return "it waits for a worker"
         return "a consumer has it"
 
@@ -133,7 +135,7 @@ def inspect_flow(broker: Broker, queue: str, beginning: str) -> FlowDetails | No
     event = _event(broker, queue, beginning if flow is None else flow.id, flow is not None and flow.state == "dead")
     if event is not None:  # it knows better: the flow may not have begun, or somebody has requeued it just now
         flow = flow or Flow(queue, beginning, "running", None)
-        flow.state = "dead" if event.state == "dead" else "running"
+        flow.state = "dead" if event.state is EventState.DEAD else "running"
     return None if flow is None else FlowDetails(flow, _steps(broker, flow), event)
 
 
@@ -227,7 +229,9 @@ def _failed(step: FlowStep, row: Row) -> FlowStep:
 def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent | None:
     held = broker.look_in_hand(queue, event)
     if held is not None:
-        return FlowEvent("running" if held.running else "in hand", error=held.error, progress=held.progress)
+        return FlowEvent(
+            EventState.RUNNING if held.running else EventState.IN_HAND, error=held.error, progress=held.progress
+        )
     found = broker.find(queue, event)
     if is_dead and found is not None and found.state is EventState.DELAYED:
         # This is the timer of a sleep that was cancelled or rewound.
@@ -236,7 +240,7 @@ def _event(broker: Broker, queue: str, event: str, is_dead: bool) -> FlowEvent |
     if found is None:
         return None
     error = h.text(found.headers, h.REASON if found.state is EventState.DEAD else h.LAST_ERROR)
-    return FlowEvent(found.state.value, found.due, error, h.text(found.headers, h.TRACEBACK))
+    return FlowEvent(found.state, found.due, error, h.text(found.headers, h.TRACEBACK))
 
 
 def flow_start_event(broker: Broker, flow: Flow) -> Message | None:

@@ -12,7 +12,8 @@ from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.text.printable import safe
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Message, new_id
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.core.queues import registry
 from postroom.core.queues.queue import QueueLike
 from postroom.core.runtime import runtime

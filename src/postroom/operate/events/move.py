@@ -8,7 +8,8 @@ from msgspec import Struct
 
 from postroom.base.wire.headers import REPLY_TO, unasked
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
 from postroom.extensions.results.outcomes import kept_for

@@ -16,7 +16,9 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.contents import in_message
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Headers, Message, created
-from postroom.brokers.base import MAX_PEEKED, Broker, Browsed, EventState, Figures, MissingQueue
+from postroom.base.wire.states import EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import MAX_PEEKED, Browsed, Figures, MissingQueue
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
@@ -30,7 +32,10 @@ from . import flows
 from .contents import in_attempt, mark
 from .outbox import read_outboxes
 
-SEARCH_STATES: Final = ("ready", "delayed", "running", "finished", "dead", "flow")
+SEARCH_STATES: Final = tuple(
+    map(str, (EventState.READY, EventState.DELAYED, EventState.RUNNING, "finished", EventState.DEAD, "flow"))
+)
+"""What a search can find: events in these states, the history's finished attempts, and flows without an event."""
 ATTEMPT_OUTCOMES: Final = ("consumed", "failed", "retried", "buried", "dropped", "interrupted")
 MIN_PREFIX_LENGTH: Final = 6
 """A shorter text is not taken for the beginning of an id."""
@@ -101,8 +106,13 @@ class SearchHit(Struct):
     @property
     def time_label(self) -> str:
         """The word that says what ``at`` is."""
-        words = {"ready": "published", "delayed": "due", "finished": "ended", "dead": "buried"}
-        return words.get(self.state, "started" if self.state == "running" else "changed")
+        words: dict[str, str] = {
+            EventState.READY: "published",
+            EventState.DELAYED: "due",
+            "finished": "ended",
+            EventState.DEAD: "buried",
+        }
+        return words.get(self.state, "started" if self.state == EventState.RUNNING else "changed")
 
 
 class SearchResult(Struct):
@@ -131,7 +141,7 @@ def search_events(
     of_flows = [queue for queue in queues if queue + SIGNALS_SUFFIX in names]
     if "flow" in query.states and not query.parent:
         run.flows(of_flows)
-    if not {"ready", "delayed", "running", "dead"}.isdisjoint(query.states):
+    if not {EventState.READY, EventState.DELAYED, EventState.RUNNING, EventState.DEAD}.isdisjoint(query.states):
         run.queues()
     run.add_flows_without_event()
     if "finished" in query.states:  # last, because an event may finish during the search
@@ -139,7 +149,7 @@ def search_events(
     if query.text and (hidden := [queue for queue in queues if not query.readable(queue)]):
         which = _listed(hidden)
         run.result.gaps.append(f"You may not see the payloads of {which}, so only ids and names were searched there.")
-    if query.text and "ready" in query.states and not (query.any_prefix or run.result.counts.total()):
+    if query.text and EventState.READY in query.states and not (query.any_prefix or run.result.counts.total()):
         run.result.gaps += outbox_gaps(query.queue)
     run.result.hits.sort(key=_place)
     return run.result
@@ -159,8 +169,10 @@ def outbox_gaps(queue: str = "") -> list[str]:
 
 def _place(hit: SearchHit) -> tuple[int, float]:
     """Sorts by state. Waiting events are in the order in which they run, and ended ones newest first."""
-    order = ("dead", "running", "flow", "ready", "delayed", "finished").index(hit.state)
-    return order, (hit.at or 0.0) * (-1 if hit.state in ("dead", "finished") else 1)
+    order = (EventState.DEAD, EventState.RUNNING, "flow", EventState.READY, EventState.DELAYED, "finished").index(
+        hit.state
+    )
+    return order, (hit.at or 0.0) * (-1 if hit.state in (EventState.DEAD, "finished") else 1)
 
 
 class _Search:
@@ -229,10 +241,10 @@ class _Search:
     def queues(self) -> None:
         """Reads the small places first, so that a large one takes only the time that is left."""
         wanted, places, consumers = self._query.states, [], {}
-        delayed = 0 if self._broker.counts_exactly or "delayed" not in wanted else self._broker.delayed()
+        delayed = 0 if self._broker.counts_exactly or EventState.DELAYED not in wanted else self._broker.delayed()
         if not self._broker.shows_events and len(wanted) > 2 and (self._query.parent or self._is_list):
             # Nobody has asked for these, and to read them would hold up the consumers.
-            wanted, delayed = ("running", "dead"), 0
+            wanted, delayed = (EventState.RUNNING, EventState.DEAD), 0
             self.result.gaps.append("RabbitMQ's ready and delayed events are only read if you search for them.")
         if delayed > MAX_DELAYED:
             self.result.gaps.append(f"The {counted(delayed, 'delayed event')} in RabbitMQ are too many to search.")
@@ -257,13 +269,13 @@ class _Search:
         ``all_delayed`` stands in for the delayed events on RabbitMQ, which counts only those of all queues."""
         wanted, sizes = self._query.states, {}
         in_hand = (figures.in_hand or 0) if self._broker.shows_events else 0
-        if "ready" in wanted:
+        if EventState.READY in wanted:
             sizes[EventState.READY] = figures.ready + in_hand
-        elif "running" in wanted:
+        elif EventState.RUNNING in wanted:
             sizes[EventState.READY] = in_hand
-        if "delayed" in wanted:
+        if EventState.DELAYED in wanted:
             sizes[EventState.DELAYED] = all_delayed if figures.delayed is None else figures.delayed
-        if "dead" in wanted:
+        if EventState.DEAD in wanted:
             sizes[EventState.DEAD] = figures.dead
         return sizes
 
@@ -271,7 +283,7 @@ class _Search:
         self, queue: str, state: EventState, size: int, places: int, held: dict[tuple[str, str], SearchHit]
     ) -> None:
         """Searches one place, which has about ``size`` events. ``places`` of them share the remaining time."""
-        now, read, wanted = time.monotonic(), 0, str(state) in self._query.states
+        now, read, wanted = time.monotonic(), 0, state in self._query.states
         until, ended = now + (self._until - now) / places, ""
         matches = partial(self._matches, queue, self._query.readable(queue))
 
@@ -301,11 +313,11 @@ class _Search:
             else f"{state} events of {queue}"
         )
         if ended == "full":
-            self.result.more.add(str(state))
+            self.result.more.add(state)
         elif ended:
-            self._cut(f"Only the first {read:,} {of_all} were searched.", str(state))
+            self._cut(f"Only the first {read:,} {of_all} were searched.", state)
         elif state is EventState.READY and not self._broker.shows_events and read < size:
-            self.result.more.add("ready")
+            self.result.more.add(EventState.READY)
             self.result.gaps.append(
                 f"Only {read:,} of the {size:,} ready events of {queue} were searched, because RabbitMQ shows only "
                 f"the first {MAX_PEEKED:,}, and none that has a key."
@@ -314,7 +326,7 @@ class _Search:
     def _in_hand(self, held: dict[tuple[str, str], SearchHit], consumers: dict[str, int]) -> None:
         """Asks the consumers which of the events in hand run. The others are prefetched, and count as ready."""
         sees = self._broker.shows_events
-        if not (held or (not sees and "running" in self._query.states)):
+        if not (held or (not sees and EventState.RUNNING in self._query.states)):
             return
         holding = {queue for queue, _ in held}
         asked = {queue: number for queue, number in consumers.items() if (queue in holding if sees else number)}
@@ -327,13 +339,13 @@ class _Search:
         answers = Counter(report.queue for report in reports)
         for (queue, event), (each, _) in running.items() if not sees else ():
             if self._matches(queue, False, Message(event, b"", {h.NAME: each.name}, 0.0)):
-                held[queue, event] = SearchHit(queue, event, "running", None, each.name)
+                held[queue, event] = SearchHit(queue, event, EventState.RUNNING, None, each.name)
         for key, hit in held.items():
             if key in running:
                 each, report = running[key]
                 hit.at, hit.host, hit.mark = time.time() - each.seconds, report.consumer, b""
             elif answers[hit.queue] >= max(1, asked.get(hit.queue, 0)):
-                hit.state, hit.detail = "ready", "in hand"
+                hit.state, hit.detail = EventState.READY, EventState.IN_HAND
             if hit.state in self._query.states:
                 self._add(hit)
         if not sees and asked and not self._is_list:
@@ -483,7 +495,7 @@ class _Search:
 
 def hit_of(queue: str, event: Browsed) -> SearchHit:
     message, headers = event.message, event.message.headers
-    state = "running" if event.state is EventState.IN_HAND else str(event.state)
+    state = EventState.RUNNING if event.state is EventState.IN_HAND else event.state
     hit = SearchHit(
         queue, message.id, state, message.published, h.name_of(headers), body=message.body, headers=headers
     )

@@ -10,8 +10,10 @@ from msgspec import Struct
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, created, may_be_id
 from postroom.base.wire.reserved_names import CELERY_RESULTS
+from postroom.base.wire.states import EventState
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.base import Broker, Browsed, EventState
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Browsed
 from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.errors import PostroomError

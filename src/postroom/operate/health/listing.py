@@ -10,7 +10,8 @@ from postroom.base.formatting import first_line
 from postroom.base.policy.checks import longest
 from postroom.base.policy.report import Running, WorkerReport, put_off, time_to_clear
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.base import Broker, Figures, MissingQueue
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures, MissingQueue
 from postroom.core.outbox.database import Waiting
 from postroom.errors import BrokerError, PostroomError
 from postroom.extensions.flows.signals import has_flow

@@ -6,7 +6,8 @@ from typing import Final
 
 from postroom.base.problem import Problem
 from postroom.base.text.printable import safe
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.consumer.metrics_records import BOUNDS, Counts, Outcomes
 from postroom.core.runtime.runtime import settings
 from postroom.errors import BrokerError

@@ -13,7 +13,8 @@ from postroom.base.policy import checks
 from postroom.base.policy.checks import Bounds, CheckState, Judgement, Level, Seen
 from postroom.base.problem import Problem
 from postroom.base.wire.stream import is_stream
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.queues import registry
 from postroom.core.relay.sources import sources
 from postroom.errors import BrokerError, PostroomError

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from postroom import cancel_event, event_status, notify_flow, queue_json_publish
 from postroom.base.wire import headers as h
-from postroom.brokers.base import SweepAction
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError, NotPublished, PublishUnknown
 from postroom.extensions.flows import waits
 from postroom.extensions.results import results as results_module

@@ -17,8 +17,9 @@ from postroom.base.policy.report import ExecutorReport
 from postroom.base.problem import Problem
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import Entry
-from postroom.brokers.base import Broker, Figures
+from postroom.brokers.base import Broker
 from postroom.brokers.connect import connect
+from postroom.brokers.interface.inspection import Figures
 from postroom.core.consumer.schedule_publisher import Kind, Record, stream_of
 from postroom.errors import BrokerError
 from postroom.operate.events import audit

@@ -12,7 +12,8 @@ from postroom.base.problem import Problem, with_errors
 from postroom.base.text.printable import safe
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker, SweepAction
+from postroom.brokers.base import Broker
+from postroom.brokers.interface.dead_letters import SweepAction
 from postroom.errors import BrokerError
 
 MAX_READ: Final = 10_000

@@ -1,0 +1,82 @@
+"""How commands and features put questions to the running consumers."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, TypeVar
+
+from postroom.base.policy.report import InHand, WorkerReport, complete
+from postroom.brokers.questions import (
+    ANSWER_TIMEOUT,
+    Answer,
+    AnswerCallback,
+    Cancel,
+    Cancelling,
+    Question,
+    StatusQuestion,
+)
+
+if TYPE_CHECKING:
+    pass
+
+A = TypeVar("A")
+
+
+class Asking(ABC):
+    knows_consumers = True
+    """Whether the broker knows each consumer, also one that is stopping, and so can tell when all have answered."""
+
+    @abstractmethod
+    def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
+        """Sends a question to all consumers that may know the answer, and passes their answers to ``take``. A
+        consumer may answer twice. Returns when ``take`` returns true, when all have answered (if the broker can
+        tell), or after ``seconds``. Raises BrokerError."""
+
+    def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[WorkerReport]:
+        """Returns the workers' state from the consumers of some queues, within ``seconds``. Raises BrokerError.
+
+        ``expected`` maps each queue to its number of consumers, which lacks those that are stopping. A broker that
+        ``knows_consumers`` waits for these too. Another returns when the expected number has answered, or,
+        with ``everyone``, waits for the whole time."""
+        everyone = everyone or self.knows_consumers
+        found: dict[tuple[str, str, str], WorkerReport] = {}
+
+        def take(consumer: str, answer: Answer) -> bool:
+            for report in answer if isinstance(answer, list) else ():
+                if report.queue in expected:
+                    found[consumer, report.consumer, report.queue] = report
+            return not everyone and complete(list(found.values()), expected)
+
+        if expected:
+            self.ask(list(expected), seconds, take)
+        return list(found.values())
+
+    def look_in_hand(self, queue: str, event_id: str) -> InHand | None:
+        """Returns an event's progress from the consumer that holds it, or None if no consumer reports it within
+        ``ANSWER_TIMEOUT``. Raises BrokerError."""
+        return self._first_answer(StatusQuestion(queue, event_id), InHand)
+
+    def cancel_in_hand(self, queue: str, event_id: str, how: Cancelling = Cancelling.ANY) -> bool | None:
+        """Asks the consumer that holds an event to cancel it. Returns whether it did, or None if no consumer reports
+        the event within ``ANSWER_TIMEOUT``. Raises BrokerError."""
+        return self._first_answer(Cancel(queue, event_id, how), bool)
+
+    def _cancel_held(self, queue: str, event_id: str, running: bool, delete: Callable[[], object]) -> bool | None:
+        """Like ``cancel_in_hand``, for a broker that can ``delete`` an event that a consumer holds. The consumer
+        answers before its acknowledgement is stored, so the event would otherwise run if the consumer were lost."""
+        answer = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
+        if answer:
+            delete()
+        elif answer is False and running:  # a running event stays in the broker, where it holds its key and its limit
+            return self.cancel_in_hand(queue, event_id, Cancelling.ANY)
+        return answer
+
+    def _first_answer(self, question: Question, kind: type[A]) -> A | None:
+        answers: list[A] = []
+
+        def take(consumer: str, answer: Answer) -> bool:
+            if isinstance(answer, kind):
+                answers.append(answer)
+            return bool(answers)
+
+        self.ask(question, ANSWER_TIMEOUT, take)
+        return answers[0] if answers else None

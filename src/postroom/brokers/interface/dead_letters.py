@@ -1,0 +1,55 @@
+"""What commands and the dashboard do with dead letters."""
+
+import enum
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from postroom.base.wire.message import Message
+
+if TYPE_CHECKING:
+    pass
+
+DEAD_SUFFIX = ".dead"
+
+
+class SweepAction(enum.Enum):
+    """The action that ``Broker.sweep_dead`` takes on a dead letter."""
+
+    KEEP = "keep"
+    REQUEUE = "requeue"
+    DROP = "drop"
+
+
+class DeadLetters(ABC):
+    @abstractmethod
+    def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
+        """Calls ``judge`` for every dead letter, oldest first, and takes the action that it returns. Uses bounded
+        memory. Returns the number of letters for each action.
+
+        A requeued letter goes to the end of its queue, with the headers of ``headers.revived``. The copy is confirmed
+        before the dead letter is deleted."""
+
+    def dead_letter(self, queue: str, event_id: str) -> Message | None:
+        """Returns the latest dead letter with this id, or None."""
+        found: list[Message] = []
+
+        def look(letter: Message) -> SweepAction:
+            if letter.id == event_id:
+                found[:] = [letter]
+            return SweepAction.KEEP
+
+        self.sweep_dead(queue, look)
+        return found[0] if found else None
+
+    def risk_of_sweeping(self, queue: str) -> str | None:
+        """Returns why repeated sweeps could delete the queue's dead letters now, or None. Raises BrokerError."""
+        return None
+
+    @abstractmethod
+    def purge_dead(self, queue: str) -> int:
+        """Deletes the queue's dead letters, and returns how many."""
+
+    @abstractmethod
+    def add_dead(self, queue: str, letters: Sequence[Message]) -> None:
+        """Adds dead letters of another broker, unchanged. Returns when they are on disk. Raises BrokerError."""

@@ -1,0 +1,139 @@
+"""How commands, checks and the dashboard read queues without changing them."""
+
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from postroom.base.wire.message import Headers, Message
+from postroom.base.wire.states import EventState
+from postroom.errors import BrokerError
+
+from .dead_letters import DeadLetters, SweepAction
+
+if TYPE_CHECKING:
+    pass
+
+MAX_PEEKED = 1000
+"""How many ready events ``Broker.browse`` reads on a broker that has to withhold them from consumers meanwhile."""
+
+
+class MissingQueue(BrokerError):
+    """The queue does not exist in the broker. The first publish or worker creates it."""
+
+
+class Figures(Struct, frozen=True):
+    """A snapshot of a queue's metrics. A field is None if the broker cannot measure it.
+
+    ``oldest`` is the age of the oldest ready event, in seconds. ``rate`` is the number of events per second that have
+    recently left the queue."""
+
+    ready: int
+    in_hand: int | None
+    delayed: int | None
+    dead: int
+    consumers: int
+    oldest: float | None
+    paused: bool
+    rate: float | None = None
+
+
+class Found(Struct, frozen=True):
+    """The result of ``Broker.find``. Only a delayed event has ``due``, the seconds until it is due, and ``body``."""
+
+    state: EventState
+    headers: Headers
+    due: float = 0.0
+    body: bytes = b""
+
+
+class Browsed(Struct, frozen=True):
+    """An event that ``Broker.browse`` has read. ``due`` is the seconds until a delayed one is due."""
+
+    state: EventState
+    message: Message
+    due: float = 0.0
+
+
+class _Enough(Exception):
+    """Ends a sweep early."""
+
+
+class Inspection(DeadLetters):
+    lists_queues = True
+    """Whether ``queues`` is complete without further settings."""
+
+    counts_exactly = True
+    """Whether ``figures`` counts a queue's delayed events and those in hand, and ``delayed`` is exact."""
+
+    shows_events = True
+    """Whether ``find`` and ``browse`` see every event, and reading has no effect on it. Otherwise ``find`` misses
+    ready events, ``browse`` misses those in hand, and reading an event counts as delivering it."""
+
+    polls_cheaply = True
+    """Whether reading the figures of all queues every few seconds costs the broker next to nothing."""
+
+    @abstractmethod
+    def queues(self) -> list[str]:
+        """Returns the names of all queues except dead-letter queues, or nothing if the broker cannot list them."""
+
+    @abstractmethod
+    def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
+        """Returns the metrics of several queues over one connection, with an error for each queue that has none. They
+        may be up to ``age`` seconds old. Raises BrokerError if the broker is unavailable."""
+
+    def figures(self, queue: str) -> Figures:
+        """Returns the queue's current metrics. Raises BrokerError, and on some brokers MissingQueue."""
+        figures = self.all_figures([queue])[queue]
+        if isinstance(figures, BrokerError):
+            raise figures
+        return figures
+
+    @abstractmethod
+    def delayed(self, age: float = 0.0) -> int:
+        """Returns how many events of all queues are not due yet, including those that ``without_queue`` counts. The
+        number may be up to ``age`` seconds old."""
+
+    def backlog_query(self, queues: Sequence[str]) -> str | None:
+        """Returns SQL with which an autoscaler counts the ready and running events of these queues, or None if the
+        broker is no database server. Does not connect."""
+        return None
+
+    def without_queue(self) -> dict[str, int]:
+        """Returns, by queue, how many events became due while their queue did not exist. They move into the queue
+        once it exists again and has a consumer. Empty if the broker does not keep such events."""
+        return {}
+
+    @abstractmethod
+    def find(self, queue: str, event_id: str) -> Found | None:
+        """Returns an event's state, or None if it is not here. May be slow on a long queue. Raises BrokerError."""
+
+    @abstractmethod
+    def peek(self, queue: str, limit: int) -> list[Message]:
+        """Returns the first ``limit`` ready events, oldest first, without removing them."""
+
+    @abstractmethod
+    def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
+        """Returns the next ``limit`` delayed events with the seconds until each is due, without removing them."""
+
+    def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
+        """Passes a queue's ready, delayed or dead events to ``visit``, until it returns true. The ready ones include
+        those in hand, if the broker can read them. Without ``shows_events``, they are only the first ``MAX_PEEKED``
+        that have no key. Raises BrokerError."""
+
+        def judge(letter: Message) -> SweepAction:
+            if visit(Browsed(state, letter)):
+                raise _Enough
+            return SweepAction.KEEP
+
+        if state is EventState.DEAD:
+            with suppress(_Enough):
+                self.sweep_dead(queue, judge)
+        elif state is EventState.DELAYED:
+            any(visit(Browsed(state, each, due)) for due, each in self.peek_delayed(queue, 1 << 62))
+        else:
+            any(
+                visit(Browsed(state, each)) for each in self.peek(queue, 1 << 62 if self.shows_events else MAX_PEEKED)
+            )
