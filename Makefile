@@ -64,11 +64,12 @@ mutants: .venv/.made ## applies small faults one by one, each of which a test mu
 	@testbed/install_broker.sh
 	@$(PYTHON) -m tests.mutants $(CASE)
 
-check: .venv/.made ## style, types and layers
+check: .venv/.made ## style, types, layers and borders
 	@.venv/bin/ruff check --quiet .
 	@.venv/bin/ruff format --quiet --check .
 	@.venv/bin/mypy --no-error-summary
 	@.venv/bin/lint-imports --no-logo --no-cache > .venv/layers.log 2>&1 || { cat .venv/layers.log; exit 1; }
+	@$(PYTHON) -m tests.borders
 
 bench: .venv/.made $(if $(filter jobs flows rabbitmq postgresql live-peers,$(CASE)),.venv-peers/.made) ## runs a benchmark [CASE=name] [BROKER=sqlite|rabbitmq|postgresql]; without CASE lists them
 	@$(PYTHON) -m benchmarks bench $(CASE) $(if $(BROKER),--broker '$(BROKER)')

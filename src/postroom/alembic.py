@@ -23,7 +23,7 @@ def upgrade(*, role: str | None = None, broker: bool = True, namespace: str | No
 
     from postroom.base.databases.dialect import vendor_of
     from postroom.base.url import checked_namespace, namespace_of
-    from postroom.core.runtime.runtime import settings
+    from postroom.extend import settings
     from postroom.operate.deploy import schema_statements
 
     if namespace is None:

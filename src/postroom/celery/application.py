@@ -5,8 +5,8 @@ from functools import cache
 from celery import Celery, _state
 from celery.app.utils import find_app
 
-from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError
+from postroom.extend import current
 
 from . import backend_extension, beat
 from .doctor import Doctor

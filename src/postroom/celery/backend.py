@@ -10,8 +10,8 @@ from celery.result import AsyncResult
 from kombu.utils.encoding import ensure_bytes
 
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.core.publish.uncommitted import uncommitted
 from postroom.errors import BrokerError, PostroomError
+from postroom.extend import uncommitted
 from postroom.extensions.results.results import DEFAULT_RETENTION, IS_OWN, MAX_IDS_PER_STATEMENT, results
 from postroom.extensions.results.states import ResultState
 

@@ -8,11 +8,8 @@ from celery import Celery
 from postroom.base.finding import Finding
 from postroom.base.signals import Drop
 from postroom.base.wire.reserved_names import CELERY_PREFIX, CELERY_RESULTS
-from postroom.brokers.base import Broker
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import current
 from postroom.errors import HOW_TO_GIVE
+from postroom.extend import Attempt, Broker, Extension, Handler, current
 from postroom.extensions.results.results import results, results_beside
 
 from .chords import is_duplicate

@@ -24,12 +24,8 @@ from postroom.base.finding import Finding
 from postroom.base.schedules.schedule_times import Schedule, Tick, schedule_of
 from postroom.base.signals import Drop
 from postroom.base.wire.reserved_names import BEAT_PREFIX, CELERY_PREFIX, celery_queue
-from postroom.brokers.base import Broker
-from postroom.core.queues.assign import assign_queue
-from postroom.core.runtime.attempt import Attempt, current_event
-from postroom.core.runtime.extension import Extension, Handler, PlannedSchedule
-from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+from postroom.extend import Attempt, Broker, Extension, Handler, PlannedSchedule, assign_queue, current, current_event
 
 from .message import TaskMessage, body_of, headers_of
 

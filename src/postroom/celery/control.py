@@ -18,9 +18,7 @@ from kombu.utils.functional import maybe_list
 from postroom.base.policy.report import WorkerReport
 from postroom.base.wire.reserved_names import CELERY_PREFIX, celery_queue
 from postroom.base.wire.states import EventState
-from postroom.brokers.interface.inspection import MissingQueue
-from postroom.core.relay.background_relay import relay_of_process
-from postroom.core.runtime.runtime import broker, current, settings
+from postroom.extend import MissingQueue, broker, current, relay_of_process, settings
 from postroom.operate.health import list_queues_in_broker
 
 from . import revocations

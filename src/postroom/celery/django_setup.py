@@ -3,7 +3,7 @@
 import os
 import sys
 
-from postroom.core.runtime.runtime import current
+from postroom.extend import current
 
 
 def apply_settings() -> None:

@@ -17,10 +17,7 @@ from postroom.base.finding import Finding
 from postroom.base.formatting import counted
 from postroom.base.url import masked
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.brokers.base import Broker
-from postroom.brokers.interface.inspection import Figures
-from postroom.core.queues.registry import assignments
-from postroom.core.runtime.extension import Extension
+from postroom.extend import Broker, Extension, Figures, assignments
 
 from .queues import priorities
 

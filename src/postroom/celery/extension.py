@@ -11,9 +11,7 @@ from celery.utils.time import rate
 from postroom.base.policy.report import ConsumerMoment
 from postroom.base.wire.headers import MAX_NAME_LENGTH
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.core.queues.assign import AssignQueue
-from postroom.core.runtime.extension import Extension, QueuePolicy
-from postroom.core.runtime.runtime import current
+from postroom.extend import AssignQueue, Extension, QueuePolicy, current
 
 from . import beat
 from .message import TaskMessage

@@ -11,8 +11,7 @@ from celery import Celery, _state
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from postroom.base.wire.headers import MAX_NAME_LENGTH
-from postroom.core.publish.publish import delay_in_seconds, new_message
-from postroom.core.runtime.runtime import current
+from postroom.extend import current, delay_in_seconds, new_message
 
 from . import transactions
 from .message import pack

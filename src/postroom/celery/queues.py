@@ -11,8 +11,7 @@ from kombu.common import Broadcast
 
 from postroom.base.wire.message import MAX_BODY_BYTES
 from postroom.base.wire.reserved_names import celery_queue
-from postroom.core.queues.queue import Queue
-from postroom.core.runtime.runtime import current
+from postroom.extend import Queue, current
 
 from .message import TaskMessage
 

@@ -11,8 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.core.runtime.attempt import running
-from postroom.core.runtime.runtime import broker
+from postroom.extend import broker, running
 from postroom.extensions.results.results import results
 from postroom.extensions.results.retrying import retry_while_unavailable
 

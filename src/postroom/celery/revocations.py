@@ -24,11 +24,8 @@ from postroom.base.signals import Drop
 from postroom.base.system.threads import start
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.reserved_names import CELERY_PREFIX
-from postroom.brokers.base import Broker
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import broker, current, settings
 from postroom.errors import BrokerError
+from postroom.extend import Attempt, Broker, Extension, Handler, broker, current, settings
 
 from . import interrupted
 from .message import TaskMessage, body_of, headers_of

@@ -5,10 +5,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.wire.message import Message
-from postroom.core.publish.publish import send_messages
-from postroom.core.publish.uncommitted import uncommitted
-from postroom.core.runtime.database import Uncommitted
-from postroom.core.runtime.runtime import current
+from postroom.extend import Uncommitted, current, send_messages, uncommitted
 
 _bodies: Final[WeakKeyDictionary[Uncommitted, bytes]] = WeakKeyDictionary()
 """The tasks that wait for a commit. An entry ends with its transaction."""

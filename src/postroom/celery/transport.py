@@ -16,9 +16,8 @@ from kombu.exceptions import OperationalError
 from kombu.transport import memory, virtual
 
 from postroom.base.wire.reserved_names import celery_queue
-from postroom.brokers.interface.inspection import Figures, MissingQueue
-from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, PostroomError
+from postroom.extend import Figures, MissingQueue, broker
 
 from .application import publishing_app
 from .django_setup import apply_settings

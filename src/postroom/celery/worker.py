@@ -19,7 +19,7 @@ from postroom.base import exception_text
 from postroom.base.signals import Bury, Drop, EventCancelled, NeedsNewerCode, Republished, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Headers
-from postroom.core.runtime.attempt import Attempt, current_attempt
+from postroom.extend import Attempt, current_attempt
 
 from . import async_tasks, interrupted
 from .message import TaskMessage, body_of, headers_of, properties_of

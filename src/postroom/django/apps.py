@@ -15,9 +15,8 @@ from django.db.models.signals import post_migrate
 
 from postroom.base.system.submodules import import_submodule
 from postroom.base.wire.message import Message
-from postroom.core.queues.discovery import job_modules
-from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+from postroom.extend import current, job_modules
 
 from . import database_broker, manage
 from .connection_pools import connection_pools

@@ -16,18 +16,14 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
+from postroom import extend
 from postroom.base.policy.checks import unrelayed
 from postroom.base.schedules.schedule_doubts import doubt
 from postroom.base.system.submodules import import_submodule
 from postroom.base.system.threads import in_background
 from postroom.base.wire.decodable import trouble
-from postroom.core.queues.assign import Assignment
-from postroom.core.queues.discovery import job_modules
-from postroom.core.queues.registry import assignments, find_queue
-from postroom.core.relay.sources import Source
-from postroom.core.runtime import runtime
-from postroom.core.runtime.runtime import new_broker, settings
 from postroom.errors import DeclarationError, SettingsError
+from postroom.extend import Assignment, Source, assignments, find_queue, job_modules, new_broker, settings
 from postroom.operate import describe_import_error
 from postroom.operate.events import read_outbox
 from postroom.operate.health import diagnose_extensions, diagnose_password_in_url, diagnose_secrets_file
@@ -56,7 +52,7 @@ def check_declarations(app_configs: Iterable[AppConfig] | None = None, **kwargs:
     hint = "Correct it. Until then no worker starts, and if it is in a queues.py no web server either."
     wrong = [
         Error(str(error), hint=hint, obj=place, id="postroom.E001")
-        for error, place in runtime.current().registry.errors or ()
+        for error, place in extend.current().registry.errors or ()
     ]
     return [*wrong, *failed, *unimported, *_undecodable(), *_cannot_record(), *_doubtful_schedules()]
 
@@ -94,7 +90,7 @@ def _unimported(jobs: list[str], with_workers: set[str]) -> Iterator[CheckMessag
 
 
 def _undecodable() -> Iterator[CheckMessage]:
-    for queue in map(find_queue, sorted(runtime.current().registry.queues)):
+    for queue in map(find_queue, sorted(extend.current().registry.queues)):
         what = trouble(queue.payload)
         if what:
             yield Error(
@@ -306,7 +302,7 @@ def check_deployment(app_configs: Iterable[Any] | None = None, **kwargs: Any) ->
             what = f"{broker.file}, which has all queues, is in {name}, which everybody can download"
             risks.append(("postroom.W010", what, "put it elsewhere, and move the file"))
             break
-    runtime.current().extensions.load_integrations()
+    extend.current().extensions.load_integrations()
     findings = [each for each in diagnose_extensions(None) if each.level != "ok"]
     risks += [("postroom.W014", f"{each.about}: {each.what}", each.remedy) for each in findings]
     return [Warning(f"{what[0].upper()}{what[1:]}.", hint=hint, obj="POSTROOM", id=id) for id, what, hint in risks]

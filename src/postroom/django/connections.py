@@ -28,9 +28,7 @@ from django.urls import set_script_prefix
 
 from postroom.base.databases import drivers
 from postroom.base.wire.event import Event
-from postroom.core.queues.middleware import ConsumeMiddleware
-from postroom.core.runtime.extension import Handler
-from postroom.core.runtime.statements import StatementScope, StatementWatch
+from postroom.extend import ConsumeMiddleware, Handler, StatementScope, StatementWatch
 
 from . import idle_connections
 from .wrapper_state import WrapperState

@@ -17,10 +17,8 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.url import in_namespace
-from postroom.brokers.base import Broker
-from postroom.brokers.transactions import Transactions
-from postroom.core.runtime.runtime import current, new_broker, settings
 from postroom.errors import BrokerError, SettingsError
+from postroom.extend import Broker, Transactions, current, new_broker, settings
 from postroom.extensions.django_guard import in_a_test
 
 _INSTEAD: Final = {

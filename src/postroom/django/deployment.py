@@ -9,7 +9,7 @@ from django.conf import settings as django_settings
 from django.core.management import get_commands, load_command_class
 
 from postroom.base.settings import DJANGO
-from postroom.core.runtime.runtime import settings
+from postroom.extend import settings
 from postroom.operate.deploy import Programs
 
 from .manage import started_by

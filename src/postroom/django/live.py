@@ -19,9 +19,8 @@ from django.urls import get_script_prefix
 from django.utils.deprecation import MiddlewareMixin
 from django.utils.module_loading import import_string
 
-from postroom.core.queues.queue import Queue
-from postroom.core.runtime.runtime import settings
 from postroom.errors import PostroomError, SettingsError
+from postroom.extend import Queue, settings
 from postroom.live.page import position, queue_names, rights, token
 from postroom.live.send import revoke, revoke_session
 from postroom.live.token import COOKIE, LIFETIME

@@ -15,14 +15,16 @@ from postroom.base.databases.connections import ConnectionTarget, row_count, set
 from postroom.base.databases.dialect import Dialect
 from postroom.base.databases.tables import MissingTables
 from postroom.base.wire.message import Message
-from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.outbox.rows import Transaction
-from postroom.core.relay.background_relay import relay_of_process
-from postroom.core.relay.operations import QueueOperation
-from postroom.core.relay.sources import Source
-from postroom.core.runtime.database import Uncommitted
-from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError
+from postroom.extend import (
+    OutboxDatabase,
+    QueueOperation,
+    Source,
+    Transaction,
+    Uncommitted,
+    current,
+    relay_of_process,
+)
 
 from . import database_broker
 from .read_only import is_read_only

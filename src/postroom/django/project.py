@@ -11,8 +11,8 @@ import django
 from django.apps import apps
 from django.conf import settings
 
-from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError
+from postroom.extend import current
 
 from . import manage
 from .apps import import_workers

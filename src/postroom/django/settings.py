@@ -8,9 +8,8 @@ from django.conf import settings
 
 from postroom.base.pasted import trimmed
 from postroom.base.settings import SETTINGS
-from postroom.core.runtime.database import ApplicationDatabase
-from postroom.core.runtime.runtime import current
 from postroom.errors import SettingsError, did_you_mean
+from postroom.extend import ApplicationDatabase, current
 
 # Not these two: the application is the project, and the outbox is in DATABASES.
 KEYS = tuple(name.upper() for name in SETTINGS if name not in ("app", "outbox"))

@@ -13,8 +13,7 @@ from django.urls import get_resolver
 
 from postroom.base.system.libraries import is_library
 from postroom.base.system.module_source import ANY_MODULE, WORKERS, Module, Sources
-from postroom.core.queues.registry import assignments
-from postroom.core.runtime.runtime import current
+from postroom.extend import assignments, current
 
 
 class Declared(NamedTuple):

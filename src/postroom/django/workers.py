@@ -2,7 +2,7 @@
 
 from django.db import transaction
 
-from postroom.core.runtime.runtime import settings
+from postroom.extend import settings
 from postroom.live.outcomes import tell_publishers
 
 if settings().live_queues is not None:

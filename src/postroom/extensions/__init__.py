@@ -7,7 +7,7 @@ earlier entry is the outer one: so a result is stored before ``once`` commits, a
 from typing import Final
 
 from postroom.base.wire import headers as h
-from postroom.core.runtime.extensions import Builtin
+from postroom.extend import Builtin
 
 CATALOG: Final = (
     Builtin("django_guard", f"{__name__}.django_guard:DjangoGuard", module="django.apps"),

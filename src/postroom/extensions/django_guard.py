@@ -7,9 +7,8 @@ This module is not part of that app, because it has to work exactly when the app
 import sys
 
 from postroom.base.settings import Settings
-from postroom.brokers.base import Broker
-from postroom.core.runtime.extension import Extension
 from postroom.errors import SettingsError
+from postroom.extend import Broker, Extension
 
 
 class DjangoGuard(Extension):

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, T
 from postroom.base.system.annotations import coroutine_function
 from postroom.base.text.guesses import METHODS, argument_hint, no_method, option_hint
 from postroom.base.wire.message import Header
-from postroom.core.publish.at_call import in_callers_transaction
-from postroom.core.publish.publish import (
+from postroom.errors import PostroomError, WrongPayload
+from postroom.extend import (
+    Queue,
     aqueue_json_publish,
     aqueue_json_publish_many,
+    in_callers_transaction,
     queue_json_publish,
     queue_json_publish_many,
     refuse_async,
 )
-from postroom.core.queues.queue import Queue
-from postroom.errors import PostroomError, WrongPayload
 
 P = ParamSpec("P")
 

@@ -10,10 +10,7 @@ from postroom.base.wire.event import Progress
 from postroom.base.wire.message import id_for_job, may_be_id
 from postroom.base.wire.response import ResponseStruct
 from postroom.base.wire.states import EventState
-from postroom.brokers.interface.inspection import MissingQueue
-from postroom.core.queues.queue import Queue, QueueLike
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.runtime import broker, current
+from postroom.extend import MissingQueue, Queue, QueueLike, broker, current, find_queue
 
 from .flows.record import SUSPENDED, stored_in
 from .flows.signals import has_flow

@@ -10,12 +10,16 @@ from msgspec import structs
 from postroom.base.policy.retry_rule import RetryRule
 from postroom.base.system.annotations import name_after, signature, type_hint
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
-from postroom.core.queues.assign import AssignQueue, assign_queue
-from postroom.core.queues.declaring import declares, refuse_declaration
-from postroom.core.queues.queue import Queue
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import DeclarationError, StepFailed, WrongPayload
+from postroom.extend import (
+    AssignQueue,
+    Queue,
+    assign_queue,
+    current_attempt,
+    declares,
+    find_queue,
+    refuse_declaration,
+)
 
 from .enqueuer import Enqueuer, PublishOptions, hint_for_call
 from .flows import signals, steps

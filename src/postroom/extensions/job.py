@@ -13,10 +13,8 @@ from postroom.base.signals import Bury
 from postroom.base.system.annotations import name_after, type_hint
 from postroom.base.system.annotations import signature as signature_of
 from postroom.base.wire.decodable import trouble
-from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.declaring import refuse_declaration
-from postroom.core.queues.queue import Queue, QueueOptions
 from postroom.errors import DeclarationError
+from postroom.extend import Queue, QueueOptions, assign_queue, refuse_declaration
 
 from .enqueuer import Enqueuer, PublishOptions, check_names
 from .job_arguments import OPEN_IT_YOURSELF, Arguments, is_marker

@@ -5,10 +5,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
 
 from postroom.base.system.threads import refuse_on_a_loop
-from postroom.core.publish.at_call import joins_at_call
-from postroom.core.publish.cancel import acancel_event, cancel_event
-from postroom.core.publish.publish import refuse_async
-from postroom.core.queues.queue import Queue
+from postroom.extend import Queue, acancel_event, cancel_event, joins_at_call, refuse_async
 
 if TYPE_CHECKING:
     from .event_status import EventStatus

@@ -12,13 +12,20 @@ from msgspec import structs
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, id_for_job
-from postroom.core.queues.assign import Assignment
-from postroom.core.queues.registry import assignments
-from postroom.core.runtime.attempt import Attempt, running
-from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox
-from postroom.core.runtime.extension import CancelRequest, Extension, Handler
-from postroom.core.runtime.runtime import current
 from postroom.errors import HOW_TO_GIVE, NAME_THE_FACTORY, DeclarationError, PostroomError, SettingsError, Unsupported
+from postroom.extend import (
+    ApplicationDatabase,
+    Assignment,
+    Attempt,
+    Bridge,
+    CancelRequest,
+    Extension,
+    Handler,
+    Inbox,
+    assignments,
+    current,
+    running,
+)
 
 log = logging.getLogger("postroom")
 

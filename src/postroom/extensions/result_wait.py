@@ -13,12 +13,8 @@ from postroom.base.system.annotations import type_hint
 from postroom.base.wire.codec import BadBody, name_of
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import id_for_job, job_in_id, may_be_id
-from postroom.core.publish.uncommitted import uncommitted
-from postroom.core.queues.queue import Queue
-from postroom.core.queues.registry import find_assignment
-from postroom.core.runtime.attempt import running
-from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, DeclarationError, JobFailed, PostroomError, ResultTimeout
+from postroom.extend import Queue, broker, current, find_assignment, running, uncommitted
 
 from .event_status import EventStatus, known_status
 from .flows.signals import has_flow

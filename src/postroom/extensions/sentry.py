@@ -12,8 +12,7 @@ from typing import Any
 from postroom.base.policy.verdict import Ack, Bury, FailedAttempt, FailureKind, Limits, Moment, after_failure
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.extension import Extension
+from postroom.extend import Extension, find_queue
 
 log = logging.getLogger("postroom")
 

@@ -12,11 +12,8 @@ from msgspec import structs
 
 from postroom.base.system.annotations import name_after
 from postroom.base.wire import headers as h
-from postroom.core.queues.assign import Assignment, AssignQueue
-from postroom.core.queues.queue import Queue, QueueOptions
-from postroom.core.runtime.attempt import current_attempt
-from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+from postroom.extend import Assignment, AssignQueue, Queue, QueueOptions, current, current_attempt
 
 _OF_THE_JOB: Final = ("max_attempts", "backoff", "version", "upgrade")
 """The options of ``Queue`` that each job may set for itself."""

@@ -14,7 +14,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Message
-from postroom.core.queues.middleware import ConsumeMiddleware
+from postroom.extend import ConsumeMiddleware
 
 
 class Tracing(ConsumeMiddleware):

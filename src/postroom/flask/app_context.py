@@ -6,10 +6,8 @@ from typing import Any
 
 from flask import Flask, current_app, has_app_context
 
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError
+from postroom.extend import Attempt, Extension, Handler, current
 
 
 def init_app(app: Flask) -> None:

@@ -8,10 +8,8 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.wire import headers as h
-from postroom.core.publish.publish import aqueue_json_publish, asend_messages, new_message
-from postroom.core.queues.queue import QueueLike
-from postroom.core.queues.registry import find_queue
 from postroom.errors import BrokerError, PostroomError, WrongPayload
+from postroom.extend import QueueLike, aqueue_json_publish, asend_messages, find_queue, new_message
 
 from .token import Claims
 

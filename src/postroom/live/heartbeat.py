@@ -12,8 +12,8 @@ from msgspec import Struct
 from postroom.base.system.threads import in_background
 from postroom.base.wire.message import Message, new_id
 from postroom.base.wire.stream import RECENT_SUFFIX
-from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+from postroom.extend import Broker
 
 STREAM: Final = "live-servers" + RECENT_SUFFIX
 INTERVAL: Final = 15.0

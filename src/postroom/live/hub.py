@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 
 from postroom.base.policy.retry import backoff
 from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
-from postroom.brokers.base import Broker
 from postroom.errors import BrokerError
+from postroom.extend import Broker
 
 from . import from_browsers, presence
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, encode, message

@@ -10,10 +10,8 @@ from postroom.base.signals import Drop
 from postroom.base.system.threads import start
 from postroom.base.wire.event import Event
 from postroom.base.wire.message import Headers
-from postroom.core.publish.publish import send_messages
-from postroom.core.queues.dead_letter import on_buried
-from postroom.core.queues.middleware import around_consume
 from postroom.errors import BrokerError
+from postroom.extend import around_consume, on_buried, send_messages
 
 from .from_browsers import PUBLISHER
 from .send import EVENTS, message_of

@@ -11,10 +11,8 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from postroom.base.system.threads import apart, start
-from postroom.core.queues.queue import Queue
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.runtime import Runtime, broker, current, settings
 from postroom.errors import PostroomError, SettingsError
+from postroom.extend import Queue, Runtime, broker, current, find_queue, settings
 
 from .send import EVENTS
 from .token import issue

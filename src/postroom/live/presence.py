@@ -9,9 +9,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from postroom.core.publish.publish import aqueue_json_publish
-from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+from postroom.extend import aqueue_json_publish, current
 
 QUEUE: Final = "presence"
 LOOK_EVERY: Final = 1.0  # seconds

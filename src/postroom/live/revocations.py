@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire.stream import Entry, StreamChanged, StreamReader
-from postroom.brokers.base import Broker
+from postroom.extend import Broker
 
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED
 from .send import REVOKED

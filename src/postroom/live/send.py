@@ -9,9 +9,8 @@ from typing import Any, Final
 from postroom.base.system.threads import refuse_on_a_loop
 from postroom.base.wire.codec import Codec
 from postroom.base.wire.message import MAX_HEADER_TEXT_BYTES, Headers, Message, check_id, new_id
-from postroom.core.publish.at_call import joins_at_call
-from postroom.core.publish.publish import asend_messages, refuse_async, send_messages
 from postroom.errors import PostroomError, WrongPayload
+from postroom.extend import asend_messages, joins_at_call, refuse_async, send_messages
 
 EVENTS: Final = "live.stream"
 REVOKED: Final = "revoked.stream"

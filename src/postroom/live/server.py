@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from postroom.base.system.background_tasks import BackgroundTasks
-from postroom.brokers.base import Broker
+from postroom.extend import Broker
 
 from . import from_browsers, heartbeat
 from .connections import Client, Kind, frame

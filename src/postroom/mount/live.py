@@ -8,9 +8,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from postroom import extend
 from postroom.base.settings import PARSERS
 from postroom.base.system.threads import in_background, new_lock, patched_by_gevent
-from postroom.core.runtime import runtime
 from postroom.errors import SettingsError
 
 from .route import Request, Response, plain
@@ -49,13 +49,13 @@ class Live:
             )
         from .live_server import MountedServer
 
-        wanted = os.getpid(), runtime.current(), runtime.current().configuration.version
+        wanted = os.getpid(), extend.current(), extend.current().configuration.version
         with self._lock:
             started_for, server = self._running or (None, None)
             if server is None or started_for != wanted or server.ended:
                 if server is not None:
                     server.stop()
-                server = MountedServer(self._secret(), runtime.settings().live_origins)
+                server = MountedServer(self._secret(), extend.settings().live_origins)
                 self._running = wanted, server
         return server.answer(request)
 
@@ -81,13 +81,13 @@ class Live:
 
     def _server_for(self, request: Request) -> tuple[str, str]:
         """Returns where and how the browser connects: here, unless the setting ``live_url`` names another server."""
-        settings, here = runtime.settings(), f"{request.base}/"
+        settings, here = extend.settings(), f"{request.base}/"
         if settings.sources["live_url"] != "default" and settings.live_url != here:
             return settings.live_url, "websocket"
         return here, "poll" if request.wait_for is None else "stream"
 
     def _secret(self) -> str:
-        secret = runtime.settings().live_secret or self._given_secret
+        secret = extend.settings().live_secret or self._given_secret
         if secret is None:
             raise SettingsError("live events need a secret that signs the tokens: write mount_live(…, secret=…)")
         return secret

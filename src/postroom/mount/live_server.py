@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from postroom import extend
 from postroom.base.system import threads
-from postroom.core.runtime import runtime
 from postroom.live import from_browsers, heartbeat
 from postroom.live.connections import Kind
 from postroom.live.from_browsers import Refused
@@ -69,9 +69,9 @@ class MountedServer:
 
     async def _serve(self, secret: str, origins: Sequence[str]) -> None:
         try:
-            self._hub = hub = Hub(runtime.broker(), secret, origins)
+            self._hub = hub = Hub(extend.broker(), secret, origins)
             running = asyncio.create_task(hub.run(self._admitting()))
-            beating = asyncio.create_task(heartbeat.beat(runtime.broker(), None))
+            beating = asyncio.create_task(heartbeat.beat(extend.broker(), None))
             while not running.done() and not self._stopped:
                 await asyncio.wait([running], timeout=LOOK_EVERY)
                 if _web_server_stops():

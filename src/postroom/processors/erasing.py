@@ -9,10 +9,9 @@ from django.contrib.auth import get_user_model
 from django.db import DatabaseError
 from django.utils.module_loading import module_has_submodule
 
-from postroom.base.text.matching import Value
-from postroom.core.runtime.erasure import Erasure
-from postroom.core.runtime.extension import Extension
+from postroom.django.toolkit import Value
 from postroom.errors import PostroomError
+from postroom.extend import Erasure, Extension
 
 from .users import find_users, id_of
 

@@ -10,8 +10,8 @@ from typing import ClassVar, Generic, TypeVar
 from uuid import uuid4
 
 from postroom import Queue, queue_json_publish
+from postroom.django.toolkit import in_test_environment
 from postroom.errors import WrongPayload
-from postroom.extensions.django_guard import in_test_environment
 
 log = logging.getLogger("postroom")
 

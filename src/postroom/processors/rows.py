@@ -5,7 +5,7 @@ from typing import TypeVar
 
 from django.db.models import BinaryField, Model
 
-from postroom.base.text.matching import Value
+from postroom.django.toolkit import Value
 
 M = TypeVar("M", bound=Model)
 

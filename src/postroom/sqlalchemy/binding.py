@@ -14,8 +14,8 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from postroom.base.databases.connections import ConnectionTarget
 from postroom.base.databases.tables import OUTBOX
-from postroom.core.runtime.runtime import current, settings
 from postroom.errors import SettingsError
+from postroom.extend import current, settings
 
 from .internals import binds_of, engines_by_app
 from .writes import writes_of

@@ -9,7 +9,7 @@ from typing import TypeVar
 from sqlalchemy.orm import Session
 
 from postroom.base.databases.threads import transaction_threads
-from postroom.core.runtime.statements import StatementScope
+from postroom.extend import StatementScope
 
 from .binding import binds_in
 from .internals import in_greenlet, run_in_greenlet, wait_in_greenlet

@@ -15,17 +15,22 @@ from postroom.base.databases.connections import ConnectionPool
 from postroom.base.pasted import OWN_FILE
 from postroom.base.settings import Settings
 from postroom.base.wire.message import Message
-from postroom.brokers.base import Broker
-from postroom.brokers.interface.storage import ResultsTable
-from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.outbox.rows import Transaction
-from postroom.core.relay.operations import QueueOperation
-from postroom.core.relay.sources import Source
-from postroom.core.runtime.database import Bridge, Inbox, Uncommitted
-from postroom.core.runtime.extension import Extension, Handler
-from postroom.core.runtime.runtime import current
-from postroom.core.runtime.statements import StatementScope
 from postroom.errors import NAME_THE_URL, DeclarationError, PostroomError, SettingsError
+from postroom.extend import (
+    Bridge,
+    Broker,
+    Extension,
+    Handler,
+    Inbox,
+    OutboxDatabase,
+    QueueOperation,
+    ResultsTable,
+    Source,
+    StatementScope,
+    Transaction,
+    Uncommitted,
+    current,
+)
 from postroom.live.send import EVENTS
 
 from . import blocking, event_sessions, held, internals, on_flask, on_starlette, scopes, sessions

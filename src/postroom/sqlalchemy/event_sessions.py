@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from postroom.core.runtime.runtime import current
+from postroom.extend import current
 
 from . import sessions
 from .sessions import Caller, Scope, caller

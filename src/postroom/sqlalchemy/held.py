@@ -28,11 +28,8 @@ from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from postroom.base.system import process_hooks
 from postroom.base.system.threads import start
-from postroom.core.outbox.connection import join_transaction
-from postroom.core.outbox.rows import Transaction
-from postroom.core.runtime.database import Uncommitted
-from postroom.core.runtime.runtime import current
 from postroom.errors import NotPublished, PostroomError, PublishUnknown
+from postroom.extend import Transaction, Uncommitted, current, join_transaction
 
 from . import sessions, unbound_app
 from .binding import Binding

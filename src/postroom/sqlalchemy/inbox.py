@@ -11,9 +11,8 @@ from sqlalchemy.orm import Session
 
 from postroom.base.databases.dialect import Dialect, vendor_of
 from postroom.base.signals import Retry
-from postroom.core.outbox.rows import Transaction
-from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+from postroom.extend import Transaction, current
 from postroom.extensions.inbox.cleanup import Execute
 from postroom.extensions.inbox.inbox import SQLInbox
 

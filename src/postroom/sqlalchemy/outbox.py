@@ -9,12 +9,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from postroom.base.databases.dialect import SQLALCHEMY_VENDORS, Dialect
 from postroom.base.databases.tables import OUTBOX
-from postroom.core.outbox.database import OutboxDatabase
-from postroom.core.outbox.rows import Transaction
-from postroom.core.relay.background_relay import relay_of_process
-from postroom.core.relay.sources import Source
-from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, SettingsError
+from postroom.extend import OutboxDatabase, Source, Transaction, current, relay_of_process
 
 from .binding import Binding
 from .tables import create_tables

@@ -8,8 +8,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from functools import partial
 from typing import Any
 
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.extension import Handler
+from postroom.extend import Attempt, Handler
 
 from . import event_sessions, held, sessions
 from .blocking import call_on_session, in_thread

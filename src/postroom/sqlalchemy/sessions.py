@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from msgspec import Struct
 from sqlalchemy.orm import Session
 
-from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError, SettingsError
+from postroom.extend import current
 
 from . import unbound_app
 from .binding import Binding

@@ -9,8 +9,8 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from postroom.base.databases.dialect import code_of
-from postroom.core.runtime.runtime import current
 from postroom.errors import PostroomError
+from postroom.extend import current
 
 from .binding import Binding
 from .internals import in_greenlet

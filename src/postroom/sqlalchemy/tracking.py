@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from postroom.core.outbox.after_commit import wake_after_session
+from postroom.extend import wake_after_session
 
 from . import event_sessions, held, internals
 from .blocking import call_blocking

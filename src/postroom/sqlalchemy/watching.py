@@ -15,7 +15,7 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from postroom.base.databases import drivers
-from postroom.core.runtime.statements import StatementScope, StatementWatch
+from postroom.extend import StatementScope, StatementWatch
 
 _LIBPQ_DRIVERS: Final = frozenset({"psycopg", "psycopg2"})
 _WATCH: Final = "postroom.watch"

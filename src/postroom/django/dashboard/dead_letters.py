@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from postroom.base.system.threads import in_background
-from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+from postroom.extend import Broker
 from postroom.operate.events import LetterGroup, choose_dead_letters, group_dead_letters
 
 PAGE_TIMEOUT: Final = 0.2

@@ -10,8 +10,8 @@ from msgspec import structs
 
 from postroom.base.text.printable import safe, safe_lines
 from postroom.base.wire.codec import BadBody, parse
-from postroom.brokers.base import Broker
 from postroom.errors import BrokerError, PostroomError
+from postroom.extend import Broker
 from postroom.extensions.flows.signals import has_flow, notify_flow
 from postroom.operate import require_queue
 from postroom.operate.events import (

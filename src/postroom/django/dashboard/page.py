@@ -14,9 +14,9 @@ from django.views.decorators.http import require_http_methods
 
 from postroom.base.formatting import first_line
 from postroom.base.text.printable import safe
-from postroom.core.runtime.runtime import broker
 from postroom.django.permission import View, allowed, visible_to
 from postroom.errors import PostroomError
+from postroom.extend import broker
 from postroom.operate.events import Actor, record_change
 
 from .without_project import Visitor, render

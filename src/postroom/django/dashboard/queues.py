@@ -9,8 +9,8 @@ from django.shortcuts import redirect
 from postroom.base.formatting import counted
 from postroom.base.policy.checks import Level
 from postroom.base.text.printable import safe
-from postroom.brokers.base import Broker
 from postroom.errors import PostroomError
+from postroom.extend import Broker
 from postroom.operate import require_queue
 from postroom.operate.events import flow_queue_of_signals, purge_queue, steps_queue_of_flow, stop_running_event
 

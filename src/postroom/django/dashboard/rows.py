@@ -15,7 +15,7 @@ from postroom.base.formatting import UNKNOWN, count, counted, span
 from postroom.base.policy.checks import CheckState
 from postroom.base.problem import Problem
 from postroom.cli.verbs import by_manage
-from postroom.core.runtime.runtime import settings as current_settings
+from postroom.extend import settings as current_settings
 from postroom.operate.health import AttemptCounts, ListedQueue, MetricsReader
 
 from .chart import short_span, sparkline

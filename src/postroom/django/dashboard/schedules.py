@@ -10,8 +10,7 @@ from django.urls import reverse
 from postroom.base.policy.checks import CheckState
 from postroom.base.text.printable import safe
 from postroom.base.wire.reserved_names import BEAT_PREFIX
-from postroom.brokers.base import Broker
-from postroom.core.runtime.extension import PlannedSchedule
+from postroom.extend import Broker, PlannedSchedule
 from postroom.operate.health import latest_attempt_of_schedule, list_schedules, run_schedule_now
 
 from .page import answer, may_change, may_see_payloads, page, record, shown

@@ -8,11 +8,11 @@ from typing import Final
 from django.db import connections
 from msgspec import Struct
 
+from postroom import extend
 from postroom.base.policy.checks import CheckState, Level
 from postroom.base.problem import Problem
-from postroom.brokers.base import Broker
-from postroom.core.runtime import runtime
 from postroom.errors import PostroomError
+from postroom.extend import Broker
 from postroom.operate import describe_import_error
 from postroom.operate.health import MetricsReader, ProblemFinder, QueueListing, list_queues
 
@@ -85,7 +85,7 @@ _lock = threading.Lock()
 def watch() -> Watch:
     """Returns this process's ``Watch``, which the first call starts."""
     global _watch
-    broker = runtime.broker()
+    broker = extend.broker()
     with _lock:
         if _watch is None or _watch.broker is not broker:
             if _watch is not None:
@@ -98,7 +98,7 @@ def _load_workers() -> Problem | None:
     """Imports the workers, which declare when a queue is too slow. Returns a problem if that fails, because then no
     consumer can start either."""
     try:
-        runtime.current().registry.import_workers()
+        extend.current().registry.import_workers()
     except Exception as error:
         log.exception("the workers cannot be imported")
         what = f"they cannot be imported, so no consumer can start: {describe_import_error(error)}"

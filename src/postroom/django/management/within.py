@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any
 
-from postroom.core.runtime.runtime import current
+from postroom.extend import current
 
 
 @contextmanager

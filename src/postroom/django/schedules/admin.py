@@ -7,9 +7,9 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
-from postroom.core.runtime.runtime import current
 from postroom.django.apps import import_workers
 from postroom.errors import PostroomError
+from postroom.extend import current
 
 from .models import Schedule
 

@@ -1,6 +1,6 @@
 from django.apps import AppConfig
 
-from postroom.core.runtime.runtime import current
+from postroom.extend import current
 
 
 class SchedulesConfig(AppConfig):

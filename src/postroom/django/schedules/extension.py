@@ -7,10 +7,8 @@ from django.db import DatabaseError
 
 from postroom.base.finding import Finding
 from postroom.base.wire.message import id_for_job
-from postroom.brokers.base import Broker
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.extension import Extension, PlannedSchedule
 from postroom.errors import DeclarationError, PostroomError, UnknownQueue
+from postroom.extend import Broker, Extension, PlannedSchedule, find_queue
 
 from .models import Schedule
 

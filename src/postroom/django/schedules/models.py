@@ -10,9 +10,8 @@ from postroom.base.schedules.schedule_doubts import Doubt, doubt
 from postroom.base.schedules.schedule_times import Schedule as Times
 from postroom.base.schedules.schedule_times import check_timezone, cron, schedule_of
 from postroom.base.wire.tick_ids import tick_id
-from postroom.core.publish.publish import queue_json_publish
-from postroom.core.queues.registry import find_queue
 from postroom.errors import DeclarationError, UnknownQueue, WrongPayload
+from postroom.extend import find_queue, queue_json_publish
 
 from . import payload_checks
 from .fields import MomentField

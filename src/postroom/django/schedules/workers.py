@@ -12,12 +12,8 @@ from functools import cache
 from django.db import DatabaseError, transaction
 
 from postroom.base.schedules.schedule_times import MISSED_AFTER, Tick
-from postroom.brokers.interface.inspection import Figures
-from postroom.core.publish.publish import queue_json_publish
-from postroom.core.queues.assign import assign_queue
-from postroom.core.queues.registry import find_queue
-from postroom.core.runtime.runtime import broker
 from postroom.errors import BrokerError, OutboxError
+from postroom.extend import Figures, assign_queue, broker, find_queue, queue_json_publish
 
 from .models import Schedule
 

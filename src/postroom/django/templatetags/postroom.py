@@ -9,11 +9,10 @@ from django.utils.html import format_html, json_script
 from django.utils.safestring import SafeString
 
 from postroom.base.wire.message import id_for_job
-from postroom.core.queues.queue import Queue
-from postroom.core.queues.registry import find_queue
 from postroom.django.event_progress import address, shown
 from postroom.django.live import TOKEN_PATH, audiences, live_url, new_token, user_of
 from postroom.errors import PostroomError
+from postroom.extend import Queue, find_queue
 from postroom.extensions.event_status import EventStatus
 
 register = template.Library()

@@ -11,10 +11,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from postroom.base.signals import EventCancelled, TimeLimitReached
 from postroom.base.system.threads import into, new_lock
 from postroom.base.wire import headers as h
-from postroom.core.runtime.attempt import Attempt, running
-from postroom.core.runtime.runtime import current
-from postroom.core.runtime.statements import StatementScope
 from postroom.errors import PostroomError
+from postroom.extend import Attempt, StatementScope, current, running
 
 if TYPE_CHECKING:
     import asyncio

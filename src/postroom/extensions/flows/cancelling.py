@@ -8,11 +8,8 @@ from typing import Final
 from postroom.base.system.threads import apart
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
-from postroom.brokers.base import Broker
-from postroom.core.publish.publish import send_messages
-from postroom.core.runtime.extension import CancelRequest
-from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError, SettingsError
+from postroom.extend import Broker, CancelRequest, broker, current, send_messages
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import NOT_ENDED
 

@@ -11,7 +11,7 @@ from postroom.base.wire.contents import in_message
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_RESULTS
 from postroom.base.wire.stream import STREAM_SUFFIX
-from postroom.brokers.interface.storage import ResultsTable
+from postroom.extend import ResultsTable
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import NOT_ENDED
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 from msgspec import Struct
 
 from postroom.base.policy.retry_rule import RetryRule
-from postroom.core.queues.queue import Queue
 from postroom.errors import DeclarationError
+from postroom.extend import Queue
 
 _NAME: Final = re.compile(r"[\w<][\w.<>-]{0,99}")
 

@@ -6,10 +6,7 @@ from functools import partial
 
 from postroom.base.formatting import counted
 from postroom.base.wire.reserved_names import CELERY_RESULTS
-from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.brokers.interface.storage import ResultsTable
-from postroom.core.runtime.erasure import Erasure
-from postroom.core.runtime.runtime import current
+from postroom.extend import Erasure, ResultsTable, SweepAction, current
 from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
 

@@ -7,9 +7,8 @@ from functools import cache, partial
 from typing import Any
 
 from postroom.base.system.threads import new_lock
-from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox
-from postroom.core.runtime.runtime import current
 from postroom.errors import HOW_TO_GIVE, DeclarationError, PostroomError
+from postroom.extend import ApplicationDatabase, Bridge, Inbox, current
 from postroom.extensions.results.results import MAX_RETENTION, Results
 from postroom.extensions.results.states import StepState
 

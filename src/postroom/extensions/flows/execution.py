@@ -18,10 +18,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import BadBody
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
 from postroom.base.wire.reply import WrongReply
-from postroom.core.publish.publish import new_message
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.runtime import current
 from postroom.errors import DeclarationError, PostroomError, StepFailed
+from postroom.extend import Attempt, current, new_message
 from postroom.extensions.results.results import Row
 from postroom.extensions.results.states import StepState
 

@@ -9,11 +9,7 @@ from postroom.base.policy.verdict import FailedAttempt, FailureKind
 from postroom.base.signals import Drop
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message
-from postroom.core.queues.registry import assignments, find_queue
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.erasure import Erasure
-from postroom.core.runtime.extension import CancelRequest, Extension, Handler
-from postroom.core.runtime.runtime import current
+from postroom.extend import Attempt, CancelRequest, Erasure, Extension, Handler, assignments, current, find_queue
 from postroom.extensions.results.outcomes import check_table
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION
 from postroom.extensions.results.retrying import off_the_loop

@@ -15,8 +15,8 @@ import msgspec
 
 from postroom.base.signals import NeedsNewerCode
 from postroom.base.system.annotations import signature, type_hint
-from postroom.core.queues.project import is_own_package
 from postroom.errors import DeclarationError, PostroomError
+from postroom.extend import is_own_package
 
 from .values import ANY, UncheckedType, ValueType, encoded, restored
 

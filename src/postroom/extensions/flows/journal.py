@@ -12,8 +12,8 @@ from postroom.base.databases.results_thread import ResultsThread
 from postroom.base.signals import Drop, Retry
 from postroom.base.wire import headers as h
 from postroom.base.wire.message import Message, new_id
-from postroom.core.runtime.attempt import Attempt
 from postroom.errors import BrokerError
+from postroom.extend import Attempt
 from postroom.extensions.results.results import MAX_RETENTION, Row
 from postroom.extensions.results.states import FlowState, StepState
 

@@ -8,9 +8,8 @@ from functools import partial
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, overload
 
 from postroom.base.signals import Retry
-from postroom.core.queues.queue import Queue
-from postroom.core.runtime.attempt import current_attempt
 from postroom.errors import StepFailed
+from postroom.extend import Queue, current_attempt
 
 from . import steps
 from .calling import call_in_thread, call_step, call_to_the_end, idempotent, idempotent_async

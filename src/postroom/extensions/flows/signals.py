@@ -9,14 +9,19 @@ import msgspec
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message, check_id
 from postroom.base.wire.reply import WrongReply
-from postroom.brokers.questions import Cancelling
-from postroom.core.publish.at_call import joins_at_call
-from postroom.core.publish.publish import aqueue_json_publish, queue_json_publish, refuse_async
-from postroom.core.queues.queue import QueueLike
-from postroom.core.queues.registry import find_assignment, find_queue
-from postroom.core.relay.sources import sources
-from postroom.core.runtime.runtime import current
 from postroom.errors import OutboxError, PostroomError, UnknownQueue, WrongPayload
+from postroom.extend import (
+    Cancelling,
+    QueueLike,
+    aqueue_json_publish,
+    current,
+    find_assignment,
+    find_queue,
+    joins_at_call,
+    queue_json_publish,
+    refuse_async,
+    sources,
+)
 from postroom.extensions.results.states import ENDED, FlowState, StepState
 
 from .functions import as_json

@@ -17,13 +17,8 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.codec import TOO_DEEP
 from postroom.base.wire.message import Message
 from postroom.base.wire.reply import WrongReply
-from postroom.brokers.interface.dead_letters import SweepAction
-from postroom.core.publish.publish import new_message, send_messages
-from postroom.core.queues.queue import Queue
-from postroom.core.queues.registry import find_assignment
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.runtime import broker
 from postroom.errors import DeclarationError, PublishError, WrongPayload
+from postroom.extend import Attempt, Queue, SweepAction, broker, find_assignment, new_message, send_messages
 from postroom.extensions.results.retrying import retry_while_unavailable
 from postroom.extensions.results.states import StepState
 

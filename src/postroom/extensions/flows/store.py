@@ -8,11 +8,11 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from postroom import extend
 from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import MAX_DELAY, Message, new_id
-from postroom.brokers.base import Broker
-from postroom.core.runtime import runtime
+from postroom.extend import Broker
 from postroom.extensions.results.results import DEFAULT_RETENTION, MAX_RETENTION, Results, Row, results_of
 from postroom.extensions.results.retrying import retry_while_unavailable, retrying_results
 from postroom.extensions.results.states import ENDED, FlowState, StepState
@@ -41,7 +41,7 @@ class FlowStore:
     def __init__(self, queue: str, broker: Broker | None = None) -> None:
         self.queue = queue
         self.signals = queue + SIGNALS_SUFFIX
-        self.broker = broker or runtime.broker()
+        self.broker = broker or extend.broker()
         self.results: Results = retrying_results(queue) if broker is None else results_of(broker, queue)
         self._in_worker = broker is None
 
@@ -142,7 +142,7 @@ class FlowStore:
 
     def publish(self, queue: str, messages: Callable[[], Sequence[Message]], delay: float = 0.0) -> None:
         """Publishes at once, and past the application's middleware, which has already seen the flow's event."""
-        timeout = runtime.current().configuration.publish_timeout()
+        timeout = extend.current().configuration.publish_timeout()
         self.call(lambda: self.broker.publish(queue, messages(), min(delay, MAX_DELAY), timeout))
 
     # Steps that are events
@@ -211,7 +211,7 @@ class FlowStore:
 
 def seconds_until(moment: float) -> float:
     """Returns the seconds until a sleep or a timeout ends, or 0 if it is over."""
-    left = moment - runtime.current().clock()
+    left = moment - extend.current().clock()
     return left if left > PRECISION else 0.0
 
 

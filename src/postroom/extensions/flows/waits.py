@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from postroom.base.wire.stream import STREAM_SUFFIX
-from postroom.brokers.interface.storage import ResultsTable
+from postroom.extend import ResultsTable
 from postroom.extensions.results.results import DEFAULT_RETENTION, Results
 from postroom.extensions.results.states import ResultState
 

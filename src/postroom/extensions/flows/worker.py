@@ -6,7 +6,7 @@ from functools import cache, partial
 from typing import Any
 
 from postroom.base.wire.event import Progress, listen_to_progress
-from postroom.core.runtime.attempt import Attempt, current_attempt
+from postroom.extend import Attempt, current_attempt
 
 from .calling import call_in_thread
 from .definition import Definition

@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
-from postroom.core.runtime.runtime import broker
 from postroom.errors import PostroomError
+from postroom.extend import broker
 
 from .results import Row, results_beside
 from .states import ResultState

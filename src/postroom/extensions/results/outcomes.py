@@ -15,10 +15,17 @@ from postroom.base.wire import headers as h
 from postroom.base.wire.flow_queues import STEPS_SUFFIX
 from postroom.base.wire.message import Message, job_in_id
 from postroom.base.wire.reply import MAX_REPLY_BYTES, WrongReply, encoded
-from postroom.core.queues.registry import assignments, find_assignment, find_queue
-from postroom.core.runtime.attempt import Attempt
-from postroom.core.runtime.extension import CancelRequest, Extension, Handler
-from postroom.core.runtime.runtime import broker, current
+from postroom.extend import (
+    Attempt,
+    CancelRequest,
+    Extension,
+    Handler,
+    assignments,
+    broker,
+    current,
+    find_assignment,
+    find_queue,
+)
 
 from .discarded import note_discarded
 from .results import Row, results, results_beside

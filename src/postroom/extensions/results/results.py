@@ -8,10 +8,8 @@ from typing import Any, Final
 from msgspec import Struct, structs
 
 from postroom.base.databases.results_thread import UNLESS_LOCKED, ResultsThread
-from postroom.brokers.base import Broker
-from postroom.brokers.interface.storage import ResultsTable
-from postroom.core.runtime.runtime import broker, current
 from postroom.errors import HOW_TO_GIVE, Unsupported
+from postroom.extend import Broker, ResultsTable, broker, current
 
 from .states import ENDED, NOT_ENDED, FlowState, ResultState, StepState
 

@@ -7,9 +7,8 @@ from typing import Final, TypeVar
 from postroom.base.policy.retry import backoff
 from postroom.base.signals import Retry
 from postroom.base.system.threads import apart
-from postroom.brokers.interface.publishing import Refused
-from postroom.core.runtime.attempt import running
 from postroom.errors import BrokerError
+from postroom.extend import Refused, running
 
 from .results import Results, results
 

@@ -18,7 +18,7 @@ from django.utils import translation
 from django.utils.timesince import timesince
 from django.views.decorators.http import require_safe
 
-from postroom.django.permission import visible_to
+from postroom.django.toolkit import visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users

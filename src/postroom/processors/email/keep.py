@@ -6,7 +6,7 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
-from postroom.base.text.matching import Value
+from postroom.django.toolkit import Value
 from postroom.processors.rows import erase_rows
 from postroom.processors.users import email_of
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.conf import settings
 
-from postroom.base.text.matching import Value
+from postroom.django.toolkit import Value
 from postroom.processors.rows import erase_rows
 from postroom.processors.users import id_of
 

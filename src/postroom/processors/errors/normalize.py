@@ -3,7 +3,7 @@
 import re
 from functools import lru_cache
 
-from postroom.base.text.identifiers import codes_in, without_identifiers
+from postroom.django.toolkit import codes_in, without_identifiers
 
 MAX_MESSAGE_LENGTH = 1000
 """The number of characters of a message that are used for grouping."""

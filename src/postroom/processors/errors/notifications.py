@@ -12,7 +12,7 @@ from django.core.mail import send_mail
 from django.db.models import F
 
 from postroom import queue_json_publish
-from postroom.base.text.printable import safe
+from postroom.django.toolkit import safe
 
 from .models import ErrorKind, ErrorMail
 from .queues import About, News, error_news

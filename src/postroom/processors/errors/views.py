@@ -12,7 +12,7 @@ from django.http import HttpRequest, HttpResponse, QueryDict
 from django.shortcuts import get_object_or_404, redirect
 from django.views.decorators.http import require_http_methods
 
-from postroom.django.permission import visible_to
+from postroom.django.toolkit import visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 

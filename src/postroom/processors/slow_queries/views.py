@@ -11,7 +11,7 @@ from django.shortcuts import get_object_or_404, redirect
 from django.views.decorators.http import require_http_methods, require_safe
 from sqlparse.exceptions import SQLParseError
 
-from postroom.django.permission import visible_to
+from postroom.django.toolkit import visible_to
 from postroom.processors.old_names import render
 from postroom.processors.pages import local
 from postroom.processors.users import find_users

@@ -10,7 +10,7 @@ class TasksConfig(AppConfig):
 
     def ready(self) -> None:
         """Registers the check that validates the task and the arguments of a schedule in the database."""
-        from postroom.django.schedules import payload_checks
+        from postroom.django.toolkit import payload_checks
 
         from .queues import check_payload, task_queues
 

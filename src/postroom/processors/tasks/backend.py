@@ -13,7 +13,7 @@ from django.db import router, transaction
 from django.utils import timezone
 
 from postroom import RetryRule, queue_json_publish
-from postroom.errors import did_you_mean
+from postroom.django.toolkit import did_you_mean
 
 from .api import (
     BaseTaskBackend,

@@ -1,6 +1,6 @@
 """Erases stored task results."""
 
-from postroom.base.text.matching import Value
+from postroom.django.toolkit import Value
 from postroom.processors.rows import erase_rows
 
 from .models import StoredResult

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final, Self
 
 from postroom import RetryRule
-from postroom.errors import did_you_mean
+from postroom.django.toolkit import did_you_mean
 
 from .api import InvalidTask, Task
 

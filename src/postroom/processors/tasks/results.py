@@ -12,7 +12,7 @@ from django.db import connections, router
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from postroom.base.system.annotations import signature
+from postroom.django.toolkit import signature
 
 from .api import Task, TaskError, TaskResult, TaskResultStatus
 from .models import StoredResult

@@ -1,0 +1,43 @@
+"""What the bundled apps use beyond the names in ``postroom``, so that an app of yours can do all that they do.
+
+Each name is imported on first use, so the module can be imported in Django's settings."""
+
+from typing import TYPE_CHECKING
+
+from postroom.base.system.lazy import lazy_names
+
+__all__ = [
+    "Value",
+    "codes_in",
+    "did_you_mean",
+    "in_test_environment",
+    "payload_checks",
+    "safe",
+    "signature",
+    "visible_to",
+    "without_identifiers",
+]
+
+if TYPE_CHECKING:
+    from postroom.base.system.annotations import signature
+    from postroom.base.text.identifiers import codes_in, without_identifiers
+    from postroom.base.text.matching import Value
+    from postroom.base.text.printable import safe
+    from postroom.django.permission import visible_to
+    from postroom.django.schedules import payload_checks
+    from postroom.errors import did_you_mean
+    from postroom.extensions.django_guard import in_test_environment
+else:
+    __getattr__ = lazy_names(
+        __name__,
+        {
+            "postroom.base.system.annotations": ("signature",),
+            "postroom.base.text.identifiers": ("codes_in", "without_identifiers"),
+            "postroom.base.text.matching": ("Value",),
+            "postroom.base.text.printable": ("safe",),
+            "postroom.django.permission": ("visible_to",),
+            "postroom.django.schedules": ("payload_checks",),
+            "postroom.errors": ("did_you_mean",),
+            "postroom.extensions.django_guard": ("in_test_environment",),
+        },
+    )

@@ -1,0 +1,204 @@
+"""The only way from features and integrations into ``core`` and ``brokers``. ``make check`` refuses any other.
+
+It is not public. Before you add a name, try to move it to its only user, or into ``base`` if it needs no queue,
+broker or running event, or to make it a method of a type that is here already.
+
+To attach to the core
+    Subclass ``Extension``, whose hooks get or return an ``Attempt``, a ``Handler``, a ``CancelRequest``, an
+    ``Erasure``, a ``QueuePolicy`` or a ``PlannedSchedule``. A ``Builtin`` says when it is loaded.
+    ``ConsumeMiddleware`` is an extension that surrounds each attempt with a context manager.
+To reach the process's state
+    ``current`` returns the ``Runtime``, and ``settings`` and ``broker`` its parts. ``new_broker`` makes another
+    broker. ``current_attempt`` and the variable ``running`` have the caller's attempt.
+To declare a queue
+    ``AssignQueue`` makes an ``Assignment`` from ``QueueOptions``. A function that declares on the application's
+    behalf is marked with ``declares``, and reports mistakes with ``refuse_declaration``.
+To find a declaration
+    ``find_queue`` takes a ``QueueLike``. ``find_assignment`` and ``assignments`` return workers. ``job_modules`` and
+    ``is_own_package`` say which modules belong to the application.
+To publish
+    ``new_message`` and ``delay_in_seconds`` check the arguments, and ``send_messages`` or ``asend_messages`` sends
+    them. ``refuse_async`` guards a blocking function. ``joins_at_call`` and ``in_callers_transaction`` tie an async
+    one to its caller's transaction, and ``uncommitted`` says whether that transaction still holds an event.
+To use the broker
+    ``Broker``, with ``Figures``, ``SweepAction``, ``Cancelling``, ``ResultsTable`` and ``Transactions``, and its
+    errors ``MissingQueue`` and ``Refused``.
+To connect an ORM
+    Implement ``ApplicationDatabase``, with its ``Inbox``, ``Bridge`` and ``Uncommitted``. A ``QueueOperation`` is a
+    publish or a cancellation, which joins a ``Transaction``; ``join_transaction`` does that for a connection. Each
+    outbox is a ``Source`` that opens an ``OutboxDatabase``, and ``sources`` lists them. ``relay_of_process`` and
+    ``wake_after_session`` relay what was committed. ``StatementScope`` and ``StatementWatch`` let a time limit
+    cancel a statement.
+
+The other names are public ones of ``postroom``, which imports the features and so cannot be imported by them. Every
+name is imported on first use, so a process loads only what it needs.
+"""
+
+from typing import TYPE_CHECKING
+
+from postroom.base.system.lazy import lazy_names
+
+__all__ = [
+    "ApplicationDatabase",
+    "AssignQueue",
+    "Assignment",
+    "Attempt",
+    "Bridge",
+    "Broker",
+    "Builtin",
+    "CancelRequest",
+    "Cancelling",
+    "ConsumeMiddleware",
+    "Erasure",
+    "Extension",
+    "Figures",
+    "Handler",
+    "Inbox",
+    "MissingQueue",
+    "OutboxDatabase",
+    "PlannedSchedule",
+    "Queue",
+    "QueueLike",
+    "QueueOperation",
+    "QueueOptions",
+    "QueuePolicy",
+    "Refused",
+    "ResultsTable",
+    "Runtime",
+    "Source",
+    "StatementScope",
+    "StatementWatch",
+    "SweepAction",
+    "Transaction",
+    "Transactions",
+    "Uncommitted",
+    "acancel_event",
+    "aqueue_json_publish",
+    "aqueue_json_publish_many",
+    "around_consume",
+    "asend_messages",
+    "assign_queue",
+    "assignments",
+    "broker",
+    "cancel_event",
+    "current",
+    "current_attempt",
+    "current_event",
+    "declares",
+    "delay_in_seconds",
+    "find_assignment",
+    "find_queue",
+    "in_callers_transaction",
+    "is_own_package",
+    "job_modules",
+    "join_transaction",
+    "joins_at_call",
+    "new_broker",
+    "new_message",
+    "on_buried",
+    "queue_json_publish",
+    "queue_json_publish_many",
+    "refuse_async",
+    "refuse_declaration",
+    "relay_of_process",
+    "running",
+    "send_messages",
+    "settings",
+    "sources",
+    "uncommitted",
+    "wake_after_session",
+]
+
+if TYPE_CHECKING:
+    from postroom.brokers.base import Broker
+    from postroom.brokers.interface.dead_letters import SweepAction
+    from postroom.brokers.interface.inspection import Figures, MissingQueue
+    from postroom.brokers.interface.publishing import Refused
+    from postroom.brokers.interface.storage import ResultsTable
+    from postroom.brokers.questions import Cancelling
+    from postroom.brokers.transactions import Transactions
+    from postroom.core.outbox.after_commit import wake_after_session
+    from postroom.core.outbox.connection import join_transaction
+    from postroom.core.outbox.database import OutboxDatabase
+    from postroom.core.outbox.rows import Transaction
+    from postroom.core.publish.at_call import in_callers_transaction, joins_at_call
+    from postroom.core.publish.cancel import acancel_event, cancel_event
+    from postroom.core.publish.publish import (
+        aqueue_json_publish,
+        aqueue_json_publish_many,
+        asend_messages,
+        delay_in_seconds,
+        new_message,
+        queue_json_publish,
+        queue_json_publish_many,
+        refuse_async,
+        send_messages,
+    )
+    from postroom.core.publish.uncommitted import uncommitted
+    from postroom.core.queues.assign import Assignment, AssignQueue, assign_queue
+    from postroom.core.queues.dead_letter import on_buried
+    from postroom.core.queues.declaring import declares, refuse_declaration
+    from postroom.core.queues.discovery import job_modules
+    from postroom.core.queues.middleware import ConsumeMiddleware, around_consume
+    from postroom.core.queues.project import is_own_package
+    from postroom.core.queues.queue import Queue, QueueLike, QueueOptions
+    from postroom.core.queues.registry import assignments, find_assignment, find_queue
+    from postroom.core.relay.background_relay import relay_of_process
+    from postroom.core.relay.operations import QueueOperation
+    from postroom.core.relay.sources import Source, sources
+    from postroom.core.runtime.attempt import Attempt, current_attempt, current_event, running
+    from postroom.core.runtime.database import ApplicationDatabase, Bridge, Inbox, Uncommitted
+    from postroom.core.runtime.erasure import Erasure
+    from postroom.core.runtime.extension import CancelRequest, Extension, Handler, PlannedSchedule, QueuePolicy
+    from postroom.core.runtime.extensions import Builtin
+    from postroom.core.runtime.runtime import Runtime, broker, current, new_broker, settings
+    from postroom.core.runtime.statements import StatementScope, StatementWatch
+else:
+    __getattr__ = lazy_names(
+        __name__,
+        {
+            ".brokers.base": ("Broker",),
+            ".brokers.interface.dead_letters": ("SweepAction",),
+            ".brokers.interface.inspection": ("Figures", "MissingQueue"),
+            ".brokers.interface.publishing": ("Refused",),
+            ".brokers.interface.storage": ("ResultsTable",),
+            ".brokers.questions": ("Cancelling",),
+            ".brokers.transactions": ("Transactions",),
+            ".core.outbox.after_commit": ("wake_after_session",),
+            ".core.outbox.connection": ("join_transaction",),
+            ".core.outbox.database": ("OutboxDatabase",),
+            ".core.outbox.rows": ("Transaction",),
+            ".core.publish.at_call": ("in_callers_transaction", "joins_at_call"),
+            ".core.publish.cancel": ("acancel_event", "cancel_event"),
+            ".core.publish.publish": (
+                "aqueue_json_publish",
+                "aqueue_json_publish_many",
+                "asend_messages",
+                "delay_in_seconds",
+                "new_message",
+                "queue_json_publish",
+                "queue_json_publish_many",
+                "refuse_async",
+                "send_messages",
+            ),
+            ".core.publish.uncommitted": ("uncommitted",),
+            ".core.queues.assign": ("AssignQueue", "Assignment", "assign_queue"),
+            ".core.queues.dead_letter": ("on_buried",),
+            ".core.queues.declaring": ("declares", "refuse_declaration"),
+            ".core.queues.discovery": ("job_modules",),
+            ".core.queues.middleware": ("ConsumeMiddleware", "around_consume"),
+            ".core.queues.project": ("is_own_package",),
+            ".core.queues.queue": ("Queue", "QueueLike", "QueueOptions"),
+            ".core.queues.registry": ("assignments", "find_assignment", "find_queue"),
+            ".core.relay.background_relay": ("relay_of_process",),
+            ".core.relay.operations": ("QueueOperation",),
+            ".core.relay.sources": ("Source", "sources"),
+            ".core.runtime.attempt": ("Attempt", "current_attempt", "current_event", "running"),
+            ".core.runtime.database": ("ApplicationDatabase", "Bridge", "Inbox", "Uncommitted"),
+            ".core.runtime.erasure": ("Erasure",),
+            ".core.runtime.extension": ("CancelRequest", "Extension", "Handler", "PlannedSchedule", "QueuePolicy"),
+            ".core.runtime.extensions": ("Builtin",),
+            ".core.runtime.runtime": ("Runtime", "broker", "current", "new_broker", "settings"),
+            ".core.runtime.statements": ("StatementScope", "StatementWatch"),
+        },
+    )

@@ -1,0 +1,109 @@
+"""The rules about imports that import-linter cannot check, because they concern strings or single names.
+
+``python -m tests.borders`` prints what breaks them, for ``make check``."""
+
+import ast
+import re
+import sys
+import tomllib
+from collections import defaultdict
+from pathlib import Path
+
+from tests.public_interface import FOR_PROGRAMS, FOR_USERS, listed
+
+ROOT = Path(__file__).resolve().parents[1]
+PARTS = ("django.dashboard", "alembic", "celery", "django", "extensions", "flask", "live", "mount", "sqlalchemy")
+"""The features and integrations. A module belongs to the first one that contains it."""
+APPS = "processors"
+EXTENSION_OF_THE_APPS = "postroom.processors.erasing"
+NAMES_ANY_MODULE = {
+    "postroom": "it assembles the runtime",
+    "postroom.core.queues.declaring": "it compares the modules of stack frames with these names",
+}
+NO_IMPORT = {"startswith", "is_installed", "getLogger"}
+"""Functions that take a module's name without importing it."""
+
+
+class Source:
+    """The parsed modules of the package ``postroom`` in a checkout."""
+
+    def __init__(self, root=ROOT):
+        files = sorted((root / "src/postroom").rglob("*.py"))
+        paths = {".".join(file.relative_to(root / "src").with_suffix("").parts): file for file in files}
+        self.trees = {path.removesuffix(".__init__"): ast.parse(file.read_bytes()) for path, file in paths.items()}
+
+    def imports(self, module):
+        """Yields each module of Postroom and name that this module imports by an absolute path. Of a module that is
+        imported as a whole, it yields the attributes that are used. No relative import leaves a part."""
+        nodes = list(ast.walk(self.trees[module]))
+        for node in nodes:
+            if isinstance(node, ast.Import):
+                yield from ((each.name, "") for each in node.names if each.name in self.trees)
+            elif isinstance(node, ast.ImportFrom) and node.module in self.trees and not node.level:
+                for each in node.names:
+                    if (whole := f"{node.module}.{each.name}") not in self.trees:
+                        yield node.module, each.name
+                        continue
+                    used = [
+                        its for its in nodes if isinstance(its, ast.Attribute) and isinstance(its.value, ast.Name)
+                    ]
+                    names = [its.attr for its in used if its.value.id == (each.asname or each.name)]
+                    yield from ((whole, name) for name in names or [""])
+
+    def named_in_strings(self, module):
+        """Yields the modules of Postroom that a string in this module names, unless it is only compared."""
+        nodes = list(ast.walk(self.trees[module]))
+        calls = [node for node in nodes if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)]
+        compared = {id(argument) for call in calls if call.func.attr in NO_IMPORT for argument in call.args}
+        for node in nodes:
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in compared:
+                match = re.fullmatch(r"(postroom\.\w+)[\w.:]*", node.value)
+                if match and match[1] in self.trees:
+                    yield node.value
+
+    def private_names(self):
+        """Returns the private names that each feature and integration imports from outside itself."""
+        public, found = listed(FOR_USERS), defaultdict(set)
+        for module in self.trees:
+            for origin, name in self.imports(module) if (part := part_of(module)) else ():
+                if part_of(origin) != part and name not in {*public.get(origin, ()), *public["postroom"]}:
+                    found[part].add((origin, name))
+        return dict(found)
+
+
+def part_of(module):
+    return next((part for part in PARTS if is_in(module, part)), None)
+
+
+def is_in(module, package):
+    return f"{module}.".startswith(f"postroom.{package}.")
+
+
+def violations(source):
+    """Yields a sentence for each import that breaks a rule."""
+    public = listed(FOR_USERS, FOR_PROGRAMS)
+    for module in source.trees:
+        is_app = is_in(module, APPS)
+        for named in source.named_in_strings(module) if module not in NAMES_ANY_MODULE else ():
+            if not _may_import(module, named):
+                yield f"{module} names {named} in a string, and that layer is not below it"
+            elif (part_of(module) or is_app) and (is_in(named, "core") or is_in(named, "brokers")):
+                yield f"{module} names {named} in a string: use postroom.extend"
+        for origin, name in source.imports(module) if is_app else ():
+            is_door = origin == "postroom.extend" and module == EXTENSION_OF_THE_APPS
+            if not (is_in(origin, APPS) or is_door or (origin in public and name in {"", *public[origin]})):
+                yield f"{module} imports {origin}.{name}, but the bundled apps may use only public names"
+
+
+def _may_import(module, other):
+    own, its = (re.split("[.:]", name)[1] for name in (module, other))
+    return own == its or _RANKS[own] < _RANKS[its]
+
+
+_LAYERS = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"][0][
+    "layers"
+]
+_RANKS = {name: rank for rank, layer in enumerate(_LAYERS) for name in layer.split(" | ")}
+
+if __name__ == "__main__":
+    sys.exit("\n".join(violations(Source())) or None)

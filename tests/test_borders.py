@@ -1,0 +1,73 @@
+"""The borders between the packages: how many names cross them, and that ``make check`` sees a breach."""
+
+import ast
+import re
+from copy import copy
+from importlib import import_module
+
+import pytest
+
+import postroom
+from postroom import extend
+from tests.borders import Source, violations
+
+MAX_IN_EXTEND = 57
+PRIVATE_NAMES = {
+    "alembic": 6,
+    "celery": 64,
+    "django": 111,
+    "django.dashboard": 94,
+    "extensions": 131,
+    "flask": 4,
+    "live": 30,
+    "mount": 26,
+    "sqlalchemy": 46,
+}
+"""How many private names each part takes from all others, including ``base``. These numbers may only fall."""
+
+
+@pytest.fixture(scope="module")
+def source():
+    return Source()
+
+
+def test_the_number_of_private_names_that_cross_a_border_only_falls(source):
+    assert {part: len(names) for part, names in source.private_names().items()} == PRIVATE_NAMES
+
+
+def test_extend_is_small_and_each_of_its_names_is_used_and_described(source):
+    private = set(extend.__all__) - set(postroom.__all__)
+    used = {name for module in source.trees for origin, name in source.imports(module) if origin == "postroom.extend"}
+    assert len(private) <= MAX_IN_EXTEND
+    assert used == set(extend.__all__)
+    assert private <= set(re.findall(r"``(\w+)``", extend.__doc__))
+
+
+def test_extend_has_the_names_that_type_checkers_see(source):
+    declared = {name: origin for origin, name in source.imports("postroom.extend") if name != "lazy_names"}
+    assert set(declared) == set(extend.__all__)
+    assert [
+        name for name in declared if getattr(extend, name) is not getattr(import_module(declared[name]), name)
+    ] == []
+
+
+@pytest.mark.parametrize(
+    ("module", "code", "complaint"),
+    [
+        ("core.queues.discovery", "import_module('postroom.celery.application')", "is not below it"),
+        ("operate.events.erase", "sys.modules['postroom.processors']", "is not below it"),
+        ("flask", "import_module(f'postroom.django.{name}')", "is not below it"),
+        ("celery.worker", "import_module('postroom.core.consumer.log')", "use postroom.extend"),
+        ("live.hub", "PATH = 'postroom.brokers.memory:MemoryBroker'", "use postroom.extend"),
+        ("processors.rows", "from postroom.base.text.matching import Value", "only public names"),
+        ("processors.rows", "from postroom.extend import Extension", "only public names"),
+        ("processors.rows", "from postroom.live import page\npage.rights", "only public names"),
+        ("processors.rows", "from postroom.live import page\npage.token", None),
+        ("extensions.once", "apps.is_installed('postroom.django')", None),
+        ("cli.main", "import_module('postroom.core.consumer')", None),
+    ],
+)
+def test_a_breach_is_found(source, module, code, complaint):
+    changed = copy(source)
+    changed.trees = dict.fromkeys(source.trees, ast.parse("")) | {f"postroom.{module}": ast.parse(code)}
+    assert [complaint in each for each in violations(changed)] == ([True] if complaint else [])
