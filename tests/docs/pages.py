@@ -27,7 +27,8 @@ class Block(Struct, frozen=True):
 def pages() -> list[Path]:
     """All pages: README, what contributors read, ``docs``, and what ``postroom help`` shows."""
     inside = ROOT / "src" / "postroom" / "cli" / "troubleshooting.md"
-    return [ROOT / "README.md", ROOT / "CONTRIBUTING.md", inside, *sorted((ROOT / "docs").rglob("*.md"))]
+    top = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]
+    return [*top, inside, *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def name(page: Path) -> str:

@@ -1,4 +1,4 @@
-"""The built-in features. Each reaches the core only through ``runtime.extension.Extension``.
+"""The built-in features. Each reaches the core only through ``postroom.extend``.
 
 A process imports one only when something in ``CATALOG`` asks for it. Among those that wrap the same worker, an
 earlier entry is the outer one: so a result is stored before ``once`` commits, and no crash loses it.

@@ -1,4 +1,4 @@
-"""The extension protocol: the only way in which a feature or the application's middleware reaches the core.
+"""The extension protocol: the hooks through which the core calls a feature or the application's middleware.
 
 An extension overrides the hooks that it needs, and the core calls no others. On the way of an event these are::
 
