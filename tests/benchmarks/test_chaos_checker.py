@@ -321,6 +321,15 @@ class TestRemovals:
 
 
 class TestCeleryTasks:
+    @pytest.mark.parametrize(
+        ("options", "node", "at", "broken"),
+        [(LATE, TWO, 2, False), (LATE, PUBLISHER, 2, True), (LATE, TWO, 25, True), ({}, TWO, 2, True)],
+    )
+    def test_acks_late_runs_again_if_the_consumer_that_buries_it_is_lost(self, options, node, at, broken):
+        story = self.story(**options).publish("a", queue=TASKS).run("a", 1, outcome="killed")
+        story.fault(Harm.KILL_EXECUTOR, 1.6, nodes=[ONE], pid=EXECUTOR).fault(Harm.KILL, at, nodes=[node])
+        assert ("duplicate" in story.run("a", 30).broken()) == broken
+
     def story(self, broker="postgresql", **options):
         story = Story(broker, concurrency=None, processes=None, **options)
         story.plan.workloads[0].queue = TASKS

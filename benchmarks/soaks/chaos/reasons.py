@@ -21,7 +21,22 @@ LOSES_CLAIMS = (Harm.DISCONNECT, Harm.SILENCE, Harm.EXPIRE, Harm.REWIND)
 def for_a_duplicate(round: Round, event: Event) -> list[Fault]:
     """The faults that may each have caused one more run of the event."""
     faults = for_a_second_copy(round, event, float("inf"))
-    return [fault for fault in faults if not event.workload.is_task or _repeats_a_task(round, fault, event)]
+    repeating = [fault for fault in faults if not event.workload.is_task or _repeats_a_task(round, fault, event)]
+    if not event.workload.acks_late:
+        return repeating
+    # A task that has lost its executor is delivered again to be buried, and that consumer may be lost in turn.
+    deaths = [fault.at for fault in faults if fault not in repeating and _kills_only_an_executor(fault)]
+    return repeating + [
+        fault
+        for fault in round.faults
+        if fault.harm in (Harm.KILL, *LOSES_CLAIMS) and fault not in repeating
+        if any(
+            death < fault.until and fault.at < _settled(round, node, death + ON_BURIED_WAIT)
+            for death in deaths
+            for node in round.plan.consumers
+            if node in fault.nodes
+        )
+    ]
 
 
 def for_no_rerun(round: Round, event: Event) -> bool:
