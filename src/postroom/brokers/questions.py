@@ -36,7 +36,8 @@ class StatusQuestion(Struct, frozen=True):
 
     queue: str
     event: str
-    how: ClassVar[str] = "look"  # it is sent with the fields of a ``Cancel``, which older versions expect
+    # It is sent with the fields of a ``Cancel``, which release 92c4fb24 and earlier expect.
+    how: ClassVar[str] = "look"
 
 
 def event_question(queue: str, event: str, how: str) -> Cancel | StatusQuestion:

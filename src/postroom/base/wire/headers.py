@@ -179,6 +179,6 @@ def revived(headers: Mapping[str, Header]) -> Headers:
 
 def marked(headers: Headers) -> bool:
     """Returns whether the event is suspected of killing executors: it was redelivered twice without an outcome, or
-    has killed one. If it starts and is redelivered again, that counts as a crash. Older versions count every
-    redelivery, so a consumer that has only prefetched it returns it as a new copy."""
+    has killed one. If it starts and is redelivered again, that counts as a crash. Release ad953c2 and earlier
+    count every redelivery, so a consumer that has only prefetched it returns it as a new copy."""
     return bool(headers) and (SUSPECT in headers or number(headers, CRASHES) > 0)

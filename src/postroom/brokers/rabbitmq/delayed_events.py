@@ -153,7 +153,8 @@ def queue_in(key: str) -> str:
 
 def due_in(queue: str, level: int, event: Seen) -> int | None:
     """Returns the seconds until an event in rung ``level`` (-1 for ``UNROUTABLE``) is due, or None if it belongs to
-    another queue. A retry of an earlier version lacks its due time, and gets the longest time that may be left."""
+    another queue. A retry from release 92c4fb24 or earlier lacks its due time, and gets the longest time that may be
+    left."""
     if queue_in(event.key) != queue:
         return None
     moment = event.early if level < 0 else due_times.due(event.routing_key, event.properties, event.message)

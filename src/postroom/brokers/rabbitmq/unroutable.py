@@ -1,7 +1,7 @@
 """Recovers delayed events whose queue did not exist when they became due.
 
-They wait in the queue ``delays.UNROUTABLE``. Older versions of Postroom left them in the delay queues, where they
-block the events of all queues. ``free_stuck`` repairs that, once for each virtual host.
+They wait in the queue ``delays.UNROUTABLE``. Release 9828227 left them in the delay queues, where they block the
+events of all queues. ``free_stuck`` repairs that, once for each virtual host.
 """
 
 import asyncio
@@ -71,7 +71,7 @@ async def _requeue_own(queues: set[str], page: list[Seen]) -> list[SweepAction]:
 
 
 async def free(connection: Connection, connect: Connect) -> None:
-    """Calls ``free_stuck`` if an older version has used the delay queues."""
+    """Calls ``free_stuck`` if release 9828227 has used the delay queues."""
     with suppress(BrokerError):
         if not await delays.is_free(connection):
             await free_stuck(connect)
@@ -138,7 +138,7 @@ async def _free(connection: Connection) -> None:
         while time.monotonic() < until:
             await visit(connection, CAUGHT.name, keep_missing, keep)
             await asyncio.sleep(IDLE_TIMEOUT)
-    finally:  # also on exit: if an older version runs next, the duplicates would pile up
+    finally:  # also on exit: if release 9828227 runs next, the duplicates would pile up
         await channel.call("queue_unbind", **everything)
     await asyncio.sleep(IDLE_TIMEOUT)  # for events in flight, which would be deleted with the queue
     await visit(connection, CAUGHT.name, keep_missing, keep)

@@ -40,7 +40,8 @@ def still_running(executors: Executors) -> list[CutOff]:
 
 
 async def record(broker: Broker, events: list[CutOff], release: str) -> None:
-    """Appends the events to the metrics, as a record without counts, which older versions can read too."""
+    """Appends the events to the metrics, as a record without counts, which release ad953c2 and earlier can read
+    too."""
     if not events:
         return
     fields = {"host": socket.gethostname(), "pid": os.getpid(), "at": time.time(), "queues": {}, "release": release}
