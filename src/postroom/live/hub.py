@@ -23,10 +23,10 @@ from postroom.extend import Broker
 from . import from_browsers, presence
 from .connections import TOKEN_EXPIRED, TOKEN_REVOKED, Client, Clients, Kind, encode, message
 from .from_browsers import Refused
-from .rate_limit import RateLimit
 from .revocations import Revocations
 from .send import EVENTS
 from .token import BadToken, Claims, check
+from .token_bucket import RateLimit
 from .window import REPEATS_WITHIN, Ahead, StreamEvent, Window
 
 log = logging.getLogger("postroom.live")

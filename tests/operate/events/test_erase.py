@@ -21,7 +21,7 @@ from postroom.core.history.store import HistoryStore, store_of
 from postroom.core.runtime.extension import Extension
 from postroom.core.runtime.runtime import broker, current
 from postroom.errors import BrokerError
-from postroom.extensions.flows.contents import kept_rows
+from postroom.extensions.flows.searched_rows import kept_rows
 from postroom.operate.events.erase import erase_value
 from postroom.operate.events.search import SearchQuery, search_events
 from postroom.testing.room import Room

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from postroom.base.policy.memory import INTERVAL, MemoryTrend
+from postroom.base.policy.memory_leaks import INTERVAL, MemoryTrend
 from postroom.base.policy.report import ExecutorReport
 
 from .executor_process import ExecutorProcess

@@ -11,7 +11,7 @@ from postroom.extensions.results.results import Results, results_beside
 from postroom.extensions.results.states import FlowState
 
 from .cancelling import cancel
-from .contents import Kept, in_kept, kept_rows
+from .searched_rows import Kept, in_kept, kept_rows
 
 
 def erase_event(erasure: Erasure, queue: str, event_id: str, proceed: Callable[[], bool | None]) -> bool | None:

@@ -16,7 +16,7 @@ from postroom.base.wire.message import Message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import Browsed
-from postroom.extensions.flows.contents import kept_rows
+from postroom.extensions.flows.searched_rows import kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.operate.queue_names import known_queues
 

@@ -12,9 +12,9 @@ from postroom.base.formatting import counted
 from postroom.base.policy.report import complete
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
-from postroom.base.wire.contents import in_message
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX
 from postroom.base.wire.message import Message
+from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.dead_letters import SweepAction

@@ -13,9 +13,9 @@ from msgspec import Struct, field
 from postroom.base.formatting import counted, moment
 from postroom.base.text.matching import Value
 from postroom.base.wire import headers as h
-from postroom.base.wire.contents import in_message
 from postroom.base.wire.flow_queues import SIGNALS_SUFFIX, STEPS_SUFFIX
 from postroom.base.wire.message import Headers, Message, created
+from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.states import EventState
 from postroom.brokers.base import Broker
 from postroom.brokers.interface.inspection import MAX_PEEKED, Browsed, Figures, MissingQueue
@@ -23,7 +23,7 @@ from postroom.core.history.attempt import RecordedAttempt
 from postroom.core.history.store import store_of
 from postroom.core.queues import registry
 from postroom.errors import PostroomError
-from postroom.extensions.flows.contents import Kept, in_kept, kept_rows
+from postroom.extensions.flows.searched_rows import Kept, in_kept, kept_rows
 from postroom.extensions.results.results import results_beside
 from postroom.extensions.results.states import FlowState
 from postroom.operate.queue_names import known_queues

@@ -7,9 +7,9 @@ import msgspec
 from msgspec import Struct
 
 from postroom.base.text.matching import Value
-from postroom.base.wire.contents import in_message
 from postroom.base.wire.message import Message
 from postroom.base.wire.reserved_names import CELERY_RESULTS
+from postroom.base.wire.searched_fields import in_message
 from postroom.base.wire.stream import STREAM_SUFFIX
 from postroom.extend import ResultsTable
 from postroom.extensions.results.results import Row

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from postroom.base.policy.memory import INTERVAL, MemoryTrend
+from postroom.base.policy.memory_leaks import INTERVAL, MemoryTrend
 
 MB = 1_000_000
 
