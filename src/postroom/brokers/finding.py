@@ -14,7 +14,7 @@ def risk(check: str, what: str, remedy: str) -> tuple[str, Finding]:
 
 
 def low_disk(disk: Disk, user: str) -> Problem:
-    """Returns the problem of a disk that is nearly full. ``user`` says what needs the disk."""
+    """Returns the problem of a disk that is nearly full. ``user`` names what uses the disk, such as "PostgreSQL"."""
     level = Level.CRITICAL if disk.critical else Level.WARNING
     what = f"{disk.describe()}, which {user} uses"
     remedy = f"du -xh --max-depth=2 {shlex.quote(disk.path)}"

@@ -119,7 +119,8 @@ class MemoryBroker(Broker):
         self.asked(queue, message.id)
 
     def put(self, name: str, messages: Iterable[Message], delay: float) -> None:
-        """Publishes messages without calling the hook ``published``."""
+        """Adds copies of the messages to the queue or stream ``name``, without calling the hook ``published``. In a
+        queue they are due in ``delay`` seconds, and the sessions are woken."""
         with self.lock:
             if is_stream(name):
                 entries = self._streams[name]
@@ -508,7 +509,9 @@ class MemorySession(Session):
             self._listener.delivered(taken)
 
     def _take(self, name: str, queue: Queue) -> list[Delivery]:
-        """Takes the oldest ready events, urgent ones first. Skips events whose key another session holds."""
+        """Moves ready events from the queue to this session, up to its prefetch and with urgent ones first, and
+        returns their deliveries. Skips events whose key another session holds, and takes none while
+        ``_stands_by``."""
         if not queue.ready or self._stands_by(name):
             return []
         state, held = self._subscriptions[name], self.held[name]
@@ -537,7 +540,7 @@ class MemorySession(Session):
         return Delivery(queue, copied(event.message), event.returns, tag)
 
     def _stands_by(self, queue: str) -> bool:
-        """Returns whether the queue is limited and another session consumes it."""
+        """Returns whether the queue is limited, and another session is its first subscriber or holds events of it."""
         if not self._subscriptions[queue].limited:
             return False
         chosen = next(each for each in self._broker.sessions if each.takes(queue))

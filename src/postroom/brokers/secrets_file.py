@@ -31,7 +31,8 @@ _tried_last: dict[tuple[str, str], str] = {}
 
 
 def passwords(secrets: str, name: str) -> Iterator[str]:
-    """Yields the password ``name`` of the file, at least once. Ask for the next one only after a refused login.
+    """Yields at least one candidate for the password ``name`` in the file ``secrets``. Ask for the next one only
+    after a refused login.
 
     Quotes and ``#`` may belong to a password or to the file's syntax, and only the server can tell. So each reading
     is yielded, beginning with the one that was tried last. Raises SettingsError, which never quotes the file."""
@@ -61,7 +62,8 @@ def _text(secrets: str) -> str:
 
 
 def _readings(secrets: str, text: str, name: str) -> list[str]:
-    """Returns what the file may mean, with the most probable first and the literal reading last."""
+    """Returns the candidates for the password ``name`` in ``text``, with the most probable first and the literal one
+    last. Raises SettingsError, which names the file ``secrets``, if the password is missing or ambiguous."""
     if (fields := _json_object(text)) is not None:
         found = [fields[each] for each in (name, *_OTHER_NAMES[name]) if isinstance(fields.get(each), str)]
         if not found:
@@ -118,7 +120,8 @@ def _values(lines: dict[int, str], name: str) -> dict[int, str]:
 
 
 def _interpreted(value: str) -> list[str]:
-    """Returns the value without its quotes and its comment, and then with more and more of them."""
+    """Returns the possible passwords in an assigned value: first without its quotes and trailing comment, and last
+    exactly as written."""
     if quoted := _QUOTED.fullmatch(value):
         inner = quoted[1] or quoted[2] or quoted[3] or ""
         return [re.sub(r'\\(["\\$])', r"\1", inner) if quoted[1] else inner, inner, value]

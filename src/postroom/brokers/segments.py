@@ -64,7 +64,8 @@ class SegmentTables(Protocol):
         Returns the ``since`` that the writer's gap had before, or 0. It shows whether earlier writes were lost."""
 
     def candidates(self, key: bytes | None, since: float, until: float) -> list[tuple[int, str, float]]:
-        """Returns the id, queue and ``last`` of the segments that overlap this time and may have this hash."""
+        """Returns the id, queue and ``last`` of the segments that overlap the time from ``since`` to ``until``. With
+        ``key``, returns only those that may contain that hash."""
 
     def bodies(self, ids: Sequence[int]) -> dict[int, bytes]:
         """Returns the bodies of those of these segments that still exist."""
@@ -76,11 +77,12 @@ class SegmentTables(Protocol):
         """Returns the id, queue and hour of the segments that may be merged."""
 
     def replace(self, ids: Sequence[int], segments: Sequence[Segment]) -> bool:
-        """Replaces segments atomically. Does nothing, and returns False, if one of them no longer exists."""
+        """Atomically replaces the segments with these ``ids`` by ``segments``. Does nothing, and returns False, if
+        one of the ids no longer exists."""
 
     def trim(self, before: float, size: int) -> None:
-        """Deletes what has ended before this time, and the oldest segments until there is ample room within ``size``
-        bytes. The gap ``TRIMMED`` then covers them."""
+        """Deletes the segments and gaps that ended before the time ``before``, and the oldest segments until the
+        tables are well below ``size`` bytes. Extends the gap ``TRIMMED`` over the deleted segments."""
 
     def size(self) -> int:
         """Returns the bytes that the tables take on disk."""

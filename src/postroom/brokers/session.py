@@ -57,8 +57,8 @@ class Listener(Protocol):
         """Called after each reconnection, once the subscriptions are restored."""
 
     def kept(self, exclusive_until: float) -> None:
-        """The session has reconnected in time to keep its events, and will deliver them again. This extends the
-        ``Session.exclusive_until`` of the loss."""
+        """Called when the session has reconnected in time to keep its events, which it will deliver again.
+        ``exclusive_until`` extends the ``Session.exclusive_until`` of the loss."""
 
     def voided(self, queue: str, why: str, outlasted: bool) -> None:
         """Called when the broker has taken back all events of one queue. It redelivers them if the queue still

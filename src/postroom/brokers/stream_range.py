@@ -14,8 +14,9 @@ TIMEOUT: Final = 5.0  # seconds for each page
 async def read_to(
     reader: StreamReader, stream: str, last: int, take: Callable[[list[Entry]], object], linger: float = 0.0
 ) -> None:
-    """Passes pages to ``take`` until one reaches the offset ``last``, and closes the reader. With ``linger``, it
-    waits so many seconds for one more page. Raises BrokerError, which names the ``stream`` after a timeout."""
+    """Passes the reader's pages of entries to ``take`` until one reaches the offset ``last``, and closes the reader.
+    Before closing, waits up to ``linger`` seconds for one more page. Raises BrokerError, also if a page takes longer
+    than ``TIMEOUT``; ``stream`` is the name for that message."""
     try:
         offset = -1
         while offset < last:

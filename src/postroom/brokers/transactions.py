@@ -22,11 +22,12 @@ class Transactions(Protocol):
         broker's tables, or events of such a role wait there."""
 
     def cancel(self, place: "ConnectionTarget", execute: "Execute", queue: str, event_id: str, running: bool) -> bool:
-        """Cancels the event as part of the open transaction. Returns False if this connection cannot write to the
-        broker's tables; the caller must then store the cancellation in the outbox."""
+        """Cancels the event as part of the open transaction; with ``running``, also if it has started. Returns False
+        if this connection cannot write to the broker's tables; the caller must then store the cancellation in the
+        outbox."""
 
     def reaches(self, place: "ConnectionTarget", execute: "Execute") -> bool:
         """Returns whether ``insert`` would write to the broker on this connection."""
 
     def is_at(self, place: "ConnectionTarget") -> bool:
-        """Returns whether the broker's URL names this server and database, without connecting."""
+        """Returns whether the broker's URL names the server and database of ``place``, without connecting."""

@@ -42,7 +42,8 @@ class Client:
         self.closed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def close(self, reason: str) -> None:
-        """Ends the connection soon."""
+        """Resolves ``closed`` with ``reason``, unless it is resolved already. The request's handler then ends the
+        connection."""
         if not self.closed.done():
             self.closed.set_result(reason)
 
@@ -64,7 +65,7 @@ class Clients:
         self.by_user.setdefault(client.claims.user, set()).add(client)
 
     def listen(self, client: Client) -> None:
-        """Sends this client each event from now on."""
+        """Subscribes the client to its audiences, so that ``send`` gives it their events from now on."""
         client.listens = True
         for audience in client.claims.audiences:
             self._by_audience.setdefault(audience, set()).add(client)
@@ -81,8 +82,9 @@ class Clients:
         return [client for clients in self.by_user.values() for client in clients]
 
     def send(self, events: Iterable[StreamEvent]) -> None:
-        """Sends the events, in order, to every client that listens to one of their audiences. Each client gets all of
-        them in one system call, because that costs ten times as much as everything else."""
+        """Sends the events, in order, to every client that listens to one of their audiences; a waiting poll is only
+        woken. Each client gets all its events in one system call, because that costs ten times as much as everything
+        else."""
         unsent: defaultdict[Client, list[bytes]] = defaultdict(list)
         for event in events:
             if len(event.to) == 1:
@@ -103,8 +105,9 @@ class Clients:
             self._write(client, pieces)
 
     async def keep_alive(self, every: float, position: Callable[[], str]) -> None:
-        """Sends the current position to all clients periodically: idle clients could not resume otherwise, and
-        proxies close silent connections. Disconnects clients whose token has expired."""
+        """Sends the current position to all listening clients except polls, once in ``every`` seconds and until
+        cancelled: idle clients could not resume otherwise, and proxies close silent connections. Disconnects clients
+        whose token has expired."""
         while True:
             everybody = self.all()
             pause = every / (len(everybody) // SLICE + 1)
@@ -159,7 +162,7 @@ def encode(kind: Kind, position: str, name: str = "", data: bytes = b"") -> byte
 
 
 def frame(text: bytes) -> bytes:
-    """A WebSocket text frame from a server (RFC 6455, section 5.2)."""
+    """Returns ``text`` as a WebSocket text frame from a server (RFC 6455, section 5.2)."""
     size = len(text)
     if size < 126:
         return b"\x81" + bytes((size,)) + text

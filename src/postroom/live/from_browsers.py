@@ -47,8 +47,9 @@ class BrowserEvent(Struct):
 
 
 async def publish(claims: Claims, data: str | bytes) -> None:
-    """Publishes an event of this user's, and returns when the broker has it. Raises Refused: with status 503 the same
-    event can be sent again, with others it will never be accepted."""
+    """Publishes the ``BrowserEvent`` in ``data``, or its cancellation, if ``claims`` allow its queue and id. Returns
+    when the broker has it. Raises Refused: with status 503 the same event can be sent again, with others it will
+    never be accepted."""
     try:
         text = data if isinstance(data, str) else data.decode()
         event = msgspec.json.decode(text, type=BrowserEvent)

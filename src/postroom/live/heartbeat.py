@@ -31,7 +31,8 @@ class Heartbeat(Struct, frozen=True):
 
 
 async def beat(broker: Broker, port: int | None) -> None:
-    """Appends heartbeats until it is cancelled."""
+    """Appends a heartbeat to ``STREAM`` periodically, until cancelled. ``port`` is None for a mounted server, which
+    does so only once an hour. A PostroomError is only logged."""
     body = msgspec.json.encode(Heartbeat(socket.gethostname(), port))
 
     def append() -> None:

@@ -78,8 +78,9 @@ class Hub:
     async def run(
         self, serving: AbstractAsyncContextManager[object], ready: Callable[[], None] = lambda: None
     ) -> None:
-        """Follows the stream until cancelled. Enters ``serving`` when clients may connect, and exits it when all are
-        told to leave. Calls ``ready`` once they can receive. Raises BrokerError for a permanent error."""
+        """Follows the streams of events and revocations until cancelled. Enters ``serving`` when clients may connect,
+        and exits it after telling all to disconnect. Calls ``ready`` once clients can receive events. Raises
+        BrokerError for a permanent error."""
         filling = asyncio.gather(self._fill(), self._revocations.read())
         stack = AsyncExitStack()
         try:
@@ -110,7 +111,8 @@ class Hub:
     # The stream
 
     async def _fill(self) -> None:
-        """Reads the newest part of the stream into a new window, until that succeeds."""
+        """Reads the newest part of the stream into a new window, retrying until that succeeds, and replaces the
+        current window and reader."""
         while True:
             newest = await self._newest(EVENTS)
             start = max(0, newest.offset - READ_BACK - REPEATS_WITHIN)
@@ -181,7 +183,7 @@ class Hub:
         return polled.union(self.clients.by_user)
 
     async def _watch(self) -> None:
-        """Disconnects all clients while the broker is unavailable."""
+        """Checks ``broker_lost`` every second, until cancelled, and disconnects all clients while it is true."""
         while True:
             await asyncio.sleep(1.0)
             if self.broker_lost:
@@ -206,7 +208,8 @@ class Hub:
         return {**common, "Access-Control-Allow-Origin": origin, "Access-Control-Allow-Credentials": "true"}
 
     def claims(self, authorization: str, cookie: Callable[[], str]) -> Claims:
-        """Returns the claims of the token in a request's header, or else in its cookie. Raises Refused."""
+        """Returns the claims of the bearer token in ``authorization``, or else of the token that ``cookie`` returns.
+        Raises Refused if the token is missing, invalid, expired or revoked."""
         kind, _, bearer = authorization.partition(" ")
         token = bearer if kind == "Bearer" else cookie()  # else it is for a proxy
         try:
@@ -218,7 +221,8 @@ class Hub:
         return claims
 
     def may_connect(self, claims: Claims) -> None:
-        """Raises Refused if the user has too many connections, or connects too often."""
+        """Counts a connection against the user's rate limit. Raises Refused if the user has too many connections, or
+        connects too often. Anonymous users are not limited."""
         if not claims.user:  # nobody in particular: the proxy in front limits by address
             return
         if len(self.clients.by_user.get(claims.user, ())) >= MAX_PER_USER:
@@ -227,7 +231,8 @@ class Hub:
             raise Refused(429, f"a user may connect {CONNECTIONS_EACH_SECOND} times a second")
 
     async def publish(self, claims: Claims, data: str | bytes) -> None:
-        """Publishes what a client sent. Raises Refused."""
+        """Publishes the event that a client sent. Raises Refused if the user exceeds the rate limit, or the event is
+        not accepted."""
         if not self._publishing.take(claims.user):
             raise Refused(
                 429, f"a user may publish {from_browsers.EVENTS_EACH_SECOND} events a second: send it again later"
@@ -235,8 +240,11 @@ class Hub:
         await from_browsers.publish(claims, data)
 
     async def _missed(self, position: str, audiences: Sequence[str]) -> list[StreamEvent] | None:
-        """Returns the next events after ``position``; None if this server cannot resume from there. Nothing is
-        awaited after reading the window, so a client that starts to listen after an empty result misses no event."""
+        """Returns the next events for ``audiences`` after ``position``, none for an empty position, or None if this
+        server cannot resume from there. Waits up to ``AHEAD`` seconds for a position that has not arrived here yet.
+
+        Nothing is awaited after reading the window, so a client that starts to listen after an empty result misses no
+        event."""
         until = time.monotonic() + AHEAD
         while position:
             try:
@@ -248,7 +256,8 @@ class Hub:
         return []
 
     async def stream(self, kind: Kind, transport: asyncio.WriteTransport, claims: Claims, position: str) -> None:
-        """Writes server-sent events to ``transport``, and returns when the response should end."""
+        """Writes the events after ``position`` to ``transport`` as server-sent events, until the client is closed.
+        Writes nothing if the token is no longer valid, or the broker stays unavailable for ``KEEP_ALIVE`` seconds."""
         until = time.monotonic() + KEEP_ALIVE  # then another server may know more
         while self.broker_lost and time.monotonic() < until:
             await asyncio.sleep(0.2)
@@ -264,8 +273,9 @@ class Hub:
         return 1 - self.connecting.left(claims.user) / CONNECTIONS_AT_ONCE
 
     async def poll(self, transport: asyncio.WriteTransport, claims: Claims, position: str, wait: bool) -> bytes:
-        """Returns the JSON that answers a poll: at once if events were missed, or else, with ``wait``, at the next
-        event. Raises Refused."""
+        """Returns the JSON that answers a poll: the events after ``position``, or ``reload`` if this server cannot
+        resume from there. If none was missed, ``wait`` waits up to ``KEEP_ALIVE`` seconds for the next. Raises
+        Refused if the client is disconnected meanwhile."""
         if self._polled is not None:
             self._polled.add(claims.user)
         async with self.connected(Kind.POLL, transport, claims) as client:
@@ -295,8 +305,9 @@ class Hub:
             self.clients.remove(client)
 
     async def catch_up(self, client: Client, position: str) -> None:
-        """Sends the events that the client has missed, as fast as it reads, and then subscribes it. So a client that
-        asks for much and reads nothing costs little memory."""
+        """Sends the events after ``position`` and then the current position, or ``reload`` if this server cannot
+        resume from there, and subscribes the client. Sends only as fast as the client reads, so one that asks for
+        much and reads nothing costs little memory."""
         kind, transport = client.kind, client.transport
         while missed := await self._missed(position, client.claims.audiences):
             if client.closed.done():

@@ -24,11 +24,11 @@ OUTCOME: Final = "live:publish"
 
 
 def tell_publishers(inside: Callable[[], AbstractContextManager[Any]] | None = None) -> None:
-    """From now on, users are told what became of the events that their browsers have published. Call it once, where
-    the workers are declared; in Django this happens by itself.
+    """Registers hooks that send users the outcome, done or failed, of each event that their browsers have published.
+    Call it once, where the workers are declared; in Django this happens by itself.
 
-    ``inside``: opens a transaction, so that the news can wait in the outbox while the broker is away. Without it,
-    such news is lost, and the log says so."""
+    ``inside``: opens a transaction, so that an outcome can wait in the outbox while the broker is unavailable.
+    Without it, and for async workers, such an outcome is lost, and the log says so."""
 
     def report(events: Iterable[tuple[str, Headers]], state: str, reason: str = "") -> None:
         published = [(_as_sent(each), str(headers[PUBLISHER])) for each, headers in events if PUBLISHER in headers]
@@ -64,7 +64,8 @@ def _as_sent(event_id: str) -> str:
 
 
 def _send_now(events: list[tuple[str, str]], state: str, reason: str) -> None:
-    """Sends outcomes without the outbox. Only logs a BrokerError: the worker has finished, and must not run again."""
+    """Sends outcomes without the outbox. ``events`` has pairs of an event id and a user. Only logs a BrokerError: the
+    worker has finished, and must not run again."""
     try:
         _send(events, state, reason, outbox=False)
     except BrokerError as error:

@@ -36,7 +36,8 @@ def position() -> str:
     """Returns the position of the stream's latest event, or of one a few seconds before. Take it before you read the
     page's data from the database: then no event can be missing between the two.
 
-    Asking the broker takes some milliseconds, so the answer is cached briefly."""
+    Asking the broker takes some milliseconds, so the answer is cached briefly. Returns ``"unknown"`` if the broker
+    does not answer within a second."""
     global _refreshing
     runtime = current()
     value, taken = _latest.get(runtime, ("", -math.inf))
@@ -76,10 +77,10 @@ def token(
     publish: Queue[Any] | str | Iterable[Queue[Any] | str] = (),
     session: str = "",
 ) -> str:
-    """A token that lets ``user`` (an id; empty for somebody not logged in) listen to these audiences for an hour.
-    Send it as the cookie ``postroom_live``, with HttpOnly. ``since``: when you began to read what the user may see,
-    by ``time.time``; now by default. ``publish``: the queues to which the user's browser may publish; the place of
-    ``since`` takes them too. ``session``: a name of this login, for ``revoke_session``.
+    """Returns a token that lets ``user`` (an id; empty for somebody not logged in) listen to these audiences for an
+    hour. Send it as the cookie ``postroom_live``, with HttpOnly. ``since``: when you began to read what the user may
+    see, by ``time.time``; now by default. ``publish``: the queues to which the user's browser may publish; they are
+    also accepted in the position of ``since``. ``session``: a name of this login, for ``revoke_session``.
 
     Raises SettingsError without the setting live_secret, and UnknownQueue."""
     secret = settings().live_secret

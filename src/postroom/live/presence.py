@@ -22,10 +22,10 @@ log = logging.getLogger("postroom.live")
 
 
 async def report(users: Callable[[], Iterable[str]]) -> None:
-    """Publishes who came and who left, until cancelled; nothing if the application does not declare the queue.
-    ``users`` returns those who are connected now.
+    """Publishes to the queue ``presence`` which users have connected and which have left, until cancelled. Returns at
+    once if the application does not declare that queue. ``users`` returns the users who are connected now.
 
-    Those who stay connected are reported again every two minutes. So it does no lasting harm if the application loses
+    Users who stay connected are reported again every two minutes. So it does no lasting harm if the application loses
     a report."""
     if QUEUE not in current().registry.queues:
         return

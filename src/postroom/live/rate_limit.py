@@ -22,7 +22,8 @@ class RateLimit:
         return min(float(self.burst), left + (time.monotonic() - before) * self.each_second)
 
     def take(self, user: str) -> bool:
-        """Takes a token. Returns False if the user has none."""
+        """Takes a token, and returns whether the user had one. A refused attempt is charged too, down to the maximum
+        debt."""
         left = self.left(user) - 1
         self._set(user, left)
         return left >= 0

@@ -46,7 +46,8 @@ class Revocations:
         return TOKEN_EXPIRED if claims.issued <= self._renewed_before else ""
 
     async def read(self) -> StreamReader:
-        """Reads the last hour's revocations (older tokens have expired), and returns a reader for new ones."""
+        """Applies the last hour's revocations (older tokens have expired), and returns a reader for new ones. If that
+        takes longer than ``READ_WITHIN``, all tokens issued so far count as expired."""
         newest = await self._newest(REVOKED)
         reader = await asyncio.to_thread(self._broker.reader, REVOKED, None, LIFETIME)
         offset = newest.offset if newest.message.published < time.time() - LIFETIME + 60 else -1
@@ -62,7 +63,8 @@ class Revocations:
         return reader
 
     async def follow(self, reader: StreamReader) -> None:
-        """Reads new revocations until cancelled."""
+        """Applies new revocations until cancelled. If the stream was replaced, reads it again, and all tokens issued
+        so far count as expired."""
         while True:
             try:
                 self._add(await reader.read())
@@ -74,8 +76,9 @@ class Revocations:
                 self._changed()
 
     def _add(self, entries: Sequence[Entry]) -> None:
-        """Applies revocations. Each invalidates the tokens issued before the time in its entry, so all servers refuse
-        the same tokens, whenever they started. Duplicate entries are ignored."""
+        """Applies the revocations in ``entries`` except duplicates, forgets those older than a token's lifetime, and
+        calls ``changed``. Each invalidates the tokens issued before the time in its entry, so all servers refuse the
+        same tokens, whenever they started."""
         for entry in entries:
             appended = entry.message.published
             if self._known.setdefault(entry.message.id, appended) != appended:

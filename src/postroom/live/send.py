@@ -71,8 +71,8 @@ async def asend_event(
 
 
 def revoke(user: object, *, outbox: bool = True, using: str | None = None, connection: Any = None) -> None:
-    """Makes the tokens void that ``user`` (an id, or a model instance) has for live events. Call it whenever it
-    changes what a user may see.
+    """Revokes the tokens that ``user`` (an id, or a model instance) has for live events. Call it after any change to
+    what a user may see.
 
     Within a second every live server closes the user's connections. The user's pages fetch a new token, for what the
     user may see now, and miss nothing. They reload if that has changed. Inside a transaction it takes effect

@@ -37,8 +37,8 @@ class LiveServer:
         self._hub = Hub(broker, secret, origins)
 
     async def run(self, host: str, port: int, ready: Callable[[], None] = lambda: None) -> None:
-        """Serves at this address until cancelled; calls ``ready`` once clients can connect. Raises BrokerError for a
-        permanent error, and OSError if the port cannot be used."""
+        """Serves at this address until cancelled; calls ``ready`` once clients can receive events. Raises BrokerError
+        for a permanent error, and OSError if the port cannot be used."""
         await self._hub.run(self._listening(host, port), ready)
 
     @asynccontextmanager
@@ -127,8 +127,9 @@ class LiveServer:
         return response
 
     async def _receive(self, response: web.WebSocketResponse, client: Client) -> bool:
-        """Publishes the client's events one by one, and answers each. Returns when the client closes the connection
-        or breaks the protocol. Returns True for a flood of pings, which would keep all other clients waiting."""
+        """Publishes the client's events one by one, and answers each event and ping. Returns False when the client
+        closes the connection or breaks the protocol, and True for a flood of pings, which would keep all other
+        clients waiting."""
         last, rapid = 0.0, 0
         async for received in response:
             if received.type is WSMsgType.TEXT and client.claims.queues:

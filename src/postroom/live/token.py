@@ -63,8 +63,8 @@ def issue(
     publish: Iterable[str] = (),
     session: str = "",
 ) -> str:
-    """A token for ``user``, valid for ``lifetime`` seconds. ``audiences``: one, or several. ``since``: when the
-    rights of the user were read, by ``time.time``; now by default. A later revocation makes the token void.
+    """Returns a signed token for ``user``, valid for ``lifetime`` seconds. ``audiences``: one, or several. ``since``:
+    when the rights of the user were read, by ``time.time``; now by default. A later revocation makes the token void.
     ``publish``: the names of the queues to which the user may publish. ``session``: see ``Claims``.
 
     Raises PostroomError where the token would not fit a cookie, and where somebody without an id would publish."""

@@ -71,7 +71,8 @@ class Window:
         return True
 
     def add(self, entry: Entry) -> StreamEvent | None:
-        """Adds the next entry, and returns its event. Returns None for a duplicate, or if it is not an event."""
+        """Adds the next entry, drops the oldest ones beyond the size limit, and returns the entry's event. Returns
+        None for a duplicate, or if the entry is not an event."""
         self.position = position = position_of(entry)
         self._latest = entry.offset
         self._positions[entry.offset] = position

@@ -36,7 +36,8 @@ def add_to_asgi(app: ASGIApp, routes: Sequence[Route]) -> ASGIApp:
 
 
 def _add(app: Starlette, route: Route) -> None:
-    """Adds routes instead of a ``Mount``, so that FastAPI resolves ``user`` with the application's overrides."""
+    """Adds the route's paths to the application. They are routes instead of a ``Mount``, so that FastAPI resolves
+    ``user`` as a dependency, with the application's overrides."""
     paths = [f"{route.prefix}/{route.path}"] if route.path else [f"{route.prefix}/{{below:path}}", route.prefix]
     fastapi = sys.modules.get("fastapi")
     for path in filter(None, paths):

@@ -40,8 +40,9 @@ class Dashboard:
         self._changed_by = changed_by
 
     def answer(self, request: Request) -> Future[Response]:
-        """Answers on a new thread and in an empty context. So what an action publishes never joins the transaction in
-        which the application has read its user, and which nobody commits."""
+        """Returns a future for the dashboard's response, which is computed on a new thread and in an empty context.
+        So what an action publishes never joins the transaction in which the application has read its user, and which
+        nobody commits."""
         return in_background(partial(Context().run, self._answer, request), "postroom-dashboard")
 
     def _answer(self, request: Request) -> Response:
@@ -94,9 +95,9 @@ def _static(name: str) -> Response:
 
 
 def _forged(request: Request) -> str:
-    """Returns why another site may have sent this form; empty if the dashboard's own page has. The form must prove
-    that it knows the cookie, which any server process can check. A neighbouring site can set cookies, so the form's
-    origin counts too. Its scheme does not, because a proxy may have ended the TLS connection."""
+    """Returns why a form fails the CSRF check, or an empty string if it passes. Its token must match the cookie,
+    which any server process can check. A neighbouring site can set cookies, so the form must come from the same
+    origin too. The scheme is ignored, because a proxy may have ended the TLS connection."""
     headers = request.headers
     if "sec-fetch-site" in headers:
         if headers["sec-fetch-site"] != "same-origin":

@@ -24,8 +24,8 @@ def add_to_flask(app: flask.Flask, routes: Sequence[Route]) -> flask.Flask:
 
     @blueprint.url_value_preprocessor
     def exempt(*_: object) -> None:
-        """Exempts the routes from Flask-WTF's check, because they have their own. That may be set up after mounting,
-        and this runs before it."""
+        """Exempts the routes from Flask-WTF's CSRF check, because they have their own. Flask-WTF may be set up after
+        mounting, so this runs on each request, before that check."""
         protection = app.extensions.get("csrf")
         if hasattr(protection, "exempt"):
             protection.exempt(blueprint)  # type: ignore[union-attr]

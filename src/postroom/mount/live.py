@@ -35,11 +35,14 @@ class Live:
         self._running: tuple[object, MountedServer] | None = None
 
     def token(self, request: Request) -> Future[Response]:
-        """Sets the cookie with the user's token, and tells ``join`` of live.js how to connect."""
+        """Returns a future for the response that sets the cookie with the user's token, and tells ``join`` of live.js
+        how to connect. A user who is not logged in or has no audiences gets status 403, and the cookie is deleted."""
         return in_background(lambda: self._token(request), "postroom-live-token")
 
     def answer(self, request: Request) -> Future[Response]:
-        """Passes a request to this process's server. A fork, other settings or a test's runtime get a new one."""
+        """Returns a future for the response: the script live.js, or the answer of this process's live server. Starts
+        a server if none runs, and a new one after a fork or a change of the settings or the runtime. Raises
+        SettingsError under gevent, or without a secret."""
         if request.path == "/live.js":
             return in_background(_script)
         if patched_by_gevent():
@@ -80,7 +83,8 @@ class Live:
         return Response(200, headers, msgspec.json.encode({**options, "rights": rights(user, names, queues)}))
 
     def _server_for(self, request: Request) -> tuple[str, str]:
-        """Returns where and how the browser connects: here, unless the setting ``live_url`` names another server."""
+        """Returns the URL and the transport with which the browser connects: a WebSocket if the setting ``live_url``
+        names another server, or else this mount, with polls under WSGI and server-sent events under ASGI."""
         settings, here = extend.settings(), f"{request.base}/"
         if settings.sources["live_url"] != "default" and settings.live_url != here:
             return settings.live_url, "websocket"
@@ -101,6 +105,7 @@ def _script() -> Response:
 
 
 def _listed(request: Request, function: Callable[[Any], Any]) -> list[Any]:
-    """Returns the audiences or queues that a function gives the user. It may return a single one, or None."""
+    """Calls ``function`` with the request's user, and returns its audiences or queues as a list. The function may
+    also return a single one, or None."""
     found = request.call(function, request.user) or ()
     return request.call(list, found) if hasattr(found, "__iter__") and not isinstance(found, str) else [found]

@@ -175,7 +175,8 @@ class _Pipe(asyncio.WriteTransport):
         self._changed = asyncio.Event()
 
     async def fill(self, hub: Hub, claims: Claims, position: str) -> None:
-        """Lets the hub write for the lifetime of a stream at most, and then closes the pipe."""
+        """Lets the hub write a client's server-sent events into the pipe for at most ``STREAM_LIFETIME`` seconds, and
+        then closes the pipe."""
         try:
             with suppress(TimeoutError):
                 await asyncio.wait_for(hub.stream(Kind.PLAIN_STREAM, self, claims, position), STREAM_LIFETIME)
@@ -184,7 +185,8 @@ class _Pipe(asyncio.WriteTransport):
             self._changed.set()
 
     async def read(self) -> bytes:
-        """Returns all that is buffered, when there is something. Returns nothing at the end."""
+        """Waits for data, and removes and returns all that is buffered. Returns empty bytes once the pipe is closed
+        and empty."""
         while not self._buffer and not self._closed:
             self._changed.clear()
             await self._changed.wait()

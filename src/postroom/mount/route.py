@@ -36,7 +36,9 @@ class Request(Struct):
     wait_for: Callable[[Awaitable[Any]], Any] | None = None
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls a function of the application in its request's context, from any thread but the event loop's."""
+        """Calls a function of the application in its request's context, and returns the result. An awaitable result
+        is awaited on the application's loop, or raises PostroomError under WSGI. Call it from any thread but the
+        event loop's."""
         result = self.context.run(function, *arguments)
         if not inspect.isawaitable(result):
             return result
@@ -77,7 +79,7 @@ class Route(Struct, frozen=True):
 
 
 def plain(status: int, text: str, *headers: tuple[str, str]) -> Response:
-    """Returns a response with this text, which nobody may cache."""
+    """Returns a plain-text response that must not be cached, with these further ``headers``."""
     own = [("Content-Type", "text/plain; charset=utf-8"), ("Cache-Control", "no-store")]
     return Response(status, [*own, ("X-Content-Type-Options", "nosniff"), *headers], f"{text}\n".encode())
 

@@ -20,8 +20,8 @@ IDLE_TIMEOUT: Final = 30.0
 
 
 def application() -> tuple[WSGIApplication, str]:
-    """Returns the application and its token, which a browser sends first in the URL and then in a cookie. Raises
-    PostroomError if Django is not installed."""
+    """Returns a WSGI application that serves the dashboard, and the new token that logs in to it. A browser sends the
+    token first in the URL and then in a cookie. Raises PostroomError if Django is not installed."""
     token = secrets.token_urlsafe(24)
 
     def cookie(environ: WSGIEnvironment) -> str:

@@ -8,8 +8,8 @@ from postroom.errors import PostroomError
 
 
 def logged_in(user: Any) -> bool:
-    """Returns False for None and other false values, for the anonymous users of Flask-Login and Starlette, and for a
-    user who has been deactivated."""
+    """Returns whether ``user`` is true and, if it has these fields, ``is_authenticated`` and ``is_active``. This
+    excludes the anonymous users of Flask-Login and Starlette."""
     states = ("is_authenticated", "is_active")
     return bool(user) and all(_field(user, name) is None or flag(user, name) for name in states)
 
@@ -20,7 +20,8 @@ def flag(user: Any, name: str) -> bool:
 
 
 def name_of(user: Any) -> str:
-    """Returns what the log calls a user. That is never a model's text, which may contain the hash of a password."""
+    """Returns a user's name for the log: the username, email address, name or id, or else the name of the class. It
+    is never ``str()`` of a model, which may contain the hash of a password."""
     return _first(user, "username", "email", "name", "display_name", "pk", "id", "get_id") or type(user).__name__
 
 

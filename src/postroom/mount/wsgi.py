@@ -11,8 +11,8 @@ from .route import MAX_BODY, METHODS, Request, Response, Route, plain
 
 
 def add_to_wsgi(app: WSGIApplication, routes: Sequence[Route]) -> WSGIApplication:
-    """Returns the application with these routes. If ``user`` returns a WSGI application, such as a response of
-    Werkzeug or WebOb, that answers the request."""
+    """Returns a WSGI application that serves these routes, and passes all other requests to ``app``. If a route's
+    ``user`` returns a WSGI application, such as a response of Werkzeug or WebOb, that answers the request."""
 
     def both(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         path = _text(environ.get("PATH_INFO", ""))
@@ -34,7 +34,8 @@ def add_to_wsgi(app: WSGIApplication, routes: Sequence[Route]) -> WSGIApplicatio
 
 
 def answer(route: Route, environ: WSGIEnvironment, began: float, user: Any, body: bytes) -> Response:
-    """Waits for the route's response to this request."""
+    """Passes a WSGI request to the route, and waits for and returns its response. ``began`` is the time before
+    ``user`` was read."""
     request = Request(
         environ["REQUEST_METHOD"],
         _text(environ.get("SCRIPT_NAME", "")).rstrip("/") + route.prefix,

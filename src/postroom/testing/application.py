@@ -9,7 +9,7 @@ from postroom.core.runtime.runtime import settings
 
 
 def django_is_used() -> bool:
-    """Whether Django is set up in this process. Does not import it."""
+    """Returns whether Django is set up in this process, without importing it."""
     apps = sys.modules.get("django.apps")
     return apps is not None and bool(apps.apps.ready)
 

@@ -11,7 +11,8 @@ T = TypeVar("T")
 
 
 def call_with(loop: WorkerLoop, act: Callable[[], T]) -> T:
-    """Calls ``act`` on this thread, and runs only its statements on the loop. So it may block, as in production."""
+    """Calls ``act`` in a greenlet on this thread, and returns its result. Only what SQLAlchemy awaits runs on
+    ``loop``, so ``act`` may block, as in production."""
     caller = new_greenlet(act)
     caller.gr_context = copy_context()
     passed: Any = caller.switch()

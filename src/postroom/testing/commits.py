@@ -85,7 +85,8 @@ class Commits:
             held.release_unchanged()
 
     def publish_watched(self) -> None:
-        """Publishes what the watchers have seen committed, in that order. It uses no database of the test."""
+        """Publishes the writes that the watchers have seen committed, in the order of their commits. It uses no
+        database of the test."""
         if not self._writes:
             return
         with self._lock:

@@ -105,7 +105,8 @@ def _marks(connection: sqlite3.Connection) -> list[int]:
 
 @cache
 def _folder() -> TemporaryDirectory[str]:
-    """Returns the folder of the files. It lasts as long as the process, because a connection may outlive its test."""
+    """Returns the temporary folder for the files that ``SQLiteWatcher`` attaches. It lasts as long as the process,
+    because a connection may outlive its test."""
     folder = TemporaryDirectory(prefix="postroom-test-")
     atexit.register(folder.cleanup)
     return folder

@@ -59,8 +59,8 @@ class SQLAlchemyWatcher:
         self._connections[connection].open[write] = weakref.ref(session) if session is not connection else None
 
     def database(self, binding: Binding) -> Connection | Engine | None:
-        """Returns the connection that the test's sessions are bound to. Without one, returns the test's engine if it
-        has published in that and never in the bound one."""
+        """Returns the open connection that the test's sessions are bound to. Without one, returns an engine on which
+        the test has published, or None if there is none or one of those engines belongs to ``binding``."""
         is_async = binding.async_engine is not None and in_greenlet()
         outer = [each for each in [*binding.connections(), *self._outer] if not each.closed and each.in_transaction()]
         if outer:
@@ -158,7 +158,8 @@ class _Watched:
                 write.commit()
 
     def session_rolled_back(self) -> None:
-        """Restores what sessions had committed. In production a session's rollback would not have reached it."""
+        """Marks the writes that the last rollback undid as committed again, if their sessions had committed them. In
+        production a session's rollback would not have reached those writes."""
         for write, committed in self._undone.items():
             write.committed = committed
         self._undone = {}

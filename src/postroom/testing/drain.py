@@ -64,7 +64,9 @@ class Drain(InlineConsumer):
         )
 
     def drain(self) -> Drained:
-        """Raises what a worker or a function of ``on_buried`` raised, and PostroomError if events keep coming."""
+        """Runs the workers, with the broker's clock frozen, until no event is left, and returns the counts. Raises
+        PostroomError if events keep coming and, with ``raises``, what a worker or a function of ``on_buried``
+        raised."""
         with self.broker.frozen(), closing(self._loop), loop_for_drain() as workers_loop:
             current_loop.set(workers_loop)
             try:
@@ -152,7 +154,8 @@ class Drain(InlineConsumer):
             self.serve([self._declaration(each) for each in assignments if self._only in (None, each.queue.name)])
 
     def _declaration(self, assignment: Assignment) -> QueueDeclaration:
-        """Returns a queue's declaration without batch delays and rate limits, which would only slow a test down."""
+        """Returns a queue's declaration without prefetch limits, batch delays and throttling, which would only slow a
+        test down. ``unique`` still applies, unless a single queue is drained."""
         declared = declaration_of(assignment)
         unique = declared.throttle is not None and declared.throttle.unique and self._only is None
         throttle = Throttle(unique=True) if unique else None

@@ -73,7 +73,7 @@ class Faults(ContextDecorator):
         self._seed = seed
 
     def __enter__(self) -> Dealt:
-        """From now on drains simulate faults. Raises PostroomError inside another ``faults``."""
+        """Makes drains simulate faults, and returns the counts. Raises PostroomError inside another ``faults``."""
         if Faults.active is not None:
             raise PostroomError("faults are already simulated: leave the first `with faults(…)` before the next")
         self.dealt = Dealt(random.randrange(1_000_000) if self._seed is None else self._seed)
@@ -86,7 +86,8 @@ class Faults(ContextDecorator):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Ends the simulation. Adds the seed to an exception."""
+        """Ends the simulation. Stores the counts and the seed in ``latest``, and adds them to an exception as a
+        note."""
         global latest
         Faults.active = None
         latest = f"by postroom.testing.faults: {self.dealt}; with seed={self.dealt.seed} you get the same again"
@@ -100,8 +101,8 @@ class Faults(ContextDecorator):
         return super().__call__(function)
 
     def deal(self, fault: str, queue: str, events: Sequence[str]) -> bool:
-        """Decides at random whether these events of ``queue`` meet a fault now, and counts it. ``events``: their
-        ids."""
+        """Returns, at random, whether the events of ``queue`` with these ids meet ``fault`` now, and counts it if so.
+        Returns False once the fault has been tried ``MAX_TRIES`` times on one of them."""
         chance = self._chances[fault]
         keys = [(fault, queue, event) for event in events]
         if chance == 0 or any(self._thrown[key] >= MAX_TRIES[fault] for key in keys):

@@ -74,7 +74,8 @@ class FaultyDrain(Drain):
                 super().count_done([event])
 
     def _crash(self, events: list[InFlightEvent]) -> None:
-        """Does what a consumer does if an executor dies before it has reported these events."""
+        """Simulates an executor that dies before it has reported these events: discards the worker's instance, and
+        has the events run again, a batch in halves. Never buries one."""
         del self.reports[events[0].delivery.queue]  # not stopped: it is dead
         guilty, groups = blame([events], [])
         for group in reversed(groups):

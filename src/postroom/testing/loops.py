@@ -25,8 +25,9 @@ _drains: list[None] = []  # an item for each drain that uses the lasting loop; s
 
 @contextmanager
 def loop_for_drain() -> Iterator[WorkerLoop]:
-    """Gives the loop that awaits the drain or a request, or the one on which a test client runs the application's
-    lifespan. Otherwise it gives one that lasts for all tests, so that pooled connections stay usable."""
+    """Yields the loop on which a drain runs async workers: that of an enclosing drain, the one that awaits the drain
+    or a request, or the one on which a test client runs the application's lifespan. Otherwise Django gets a new loop,
+    and other applications one that lasts for all tests, so that pooled connections stay usable."""
     outer = current_loop.get(None)  # a worker has sent a request
     lasting = _lasting(os.getpid())
     others = (each.loop for each in current().registry.lifespans.values() if not lasting.owns(each.loop))

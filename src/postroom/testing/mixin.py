@@ -17,7 +17,8 @@ class PostroomMixin:
     never commits. So ``published`` and ``drain`` do what the commit would do. ``Room`` documents the methods."""
 
     def run(self, result: unittest.TestResult | None = None) -> unittest.TestResult | None:
-        """Runs the test with its queues. (Not in ``setUp``, because tests override that.)"""
+        """Runs the test with empty in-memory queues in place of the broker. ``setUp`` cannot do that, because tests
+        override it."""
         from .room import open_room
 
         with open_room():

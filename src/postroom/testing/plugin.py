@@ -25,7 +25,8 @@ def postroom(request: pytest.FixtureRequest) -> "Iterator[Room]":
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(call: pytest.CallInfo[Any]) -> Generator[None, Any, None]:
-    """Shows the seed if a test fails after its ``with faults(…)`` has ended."""
+    """Adds the simulated faults and their seed to the report of a test that fails after its ``with faults(…)`` has
+    ended. Forgets those of the previous test during setup."""
     report = (yield).get_result()
     if call.when == "setup":
         fault_mode.forget_latest()

@@ -75,8 +75,8 @@ class Room:
     @overload
     def published(self, queue: QueueLike) -> list[Any]: ...
     def published(self, queue: QueueLike) -> list[Any]:
-        """All payloads that this test has published to ``queue``, in order, decoded as a worker gets them. Consumed
-        ones are included. For a job on a shared queue, these are only its own calls. Raises UnknownQueue.
+        """Returns all payloads that this test has published to ``queue``, in order, decoded as a worker gets them.
+        Consumed ones are included. For a job on a shared queue, these are only its own calls. Raises UnknownQueue.
 
         In Django's TestCase, first does what the commit would do. Other events of a transaction count after its
         commit, or after that of their session."""
@@ -91,12 +91,14 @@ class Room:
         return list(self._live)
 
     def outcomes(self) -> list[Outcome]:
-        """What users were told about the events that their pages have published, in order."""
+        """Returns the outcomes that users were sent for the events that their pages have published, in order. First
+        simulates the commit, as ``published`` does."""
         self._commit()
         return list(self._outcomes)
 
     def revoked(self) -> list[str]:
-        """The users, as text, for whom ``revoke`` was called in this test, in order."""
+        """Returns the users, as text, for whom ``revoke`` was called in this test, in order. First simulates the
+        commit, as ``published`` does."""
         self._commit()
         return list(self._revoked)
 
@@ -122,18 +124,20 @@ class Room:
         return worker_context().run(kind(self._broker, raises, self._commit, only, timeouts).drain)
 
     async def adrain(self, raises: bool = True, *, timeouts: bool = True) -> Drained:
-        """``drain`` for async tests. Async workers and lifespans run on the caller's event loop. Other workers run on
-        another thread: in Django on the one that has the test's transaction."""
+        """Runs the workers like ``drain``, for async tests. Async workers and lifespans run on the caller's event
+        loop. Other workers run on another thread: in Django on the one that has the test's transaction."""
         return await self.commits.call_in_thread(partial(self.drain, raises, timeouts=timeouts))
 
     def _run_workers(self) -> None:
-        """Drains for a caller of ``result``. Callers take turns, so that each finds the queues at rest afterwards,
-        except for a worker, which is inside a drain already."""
+        """Drains the queues for a caller of ``result``, without raising workers' exceptions. Callers hold a lock, so
+        that no worker is still running when one returns. A worker skips the lock, because it is inside a drain
+        already."""
         with self._running_workers if running.get() is None else nullcontext():
             self.drain(raises=False)
 
     def answer(self, queue: str, identity: str) -> None:
-        """Answers a request of the tested code: drains its queue now. An exception of the worker is the answer."""
+        """Drains ``queue`` now, to answer the tested code's request with the id ``identity``. An exception of the
+        worker is the answer. If no worker replies, fails the request with NoReply."""
         load_workers()
         self._drain(False, only=queue)
         self._broker.pending.fail(
@@ -141,7 +145,8 @@ class Room:
         )
 
     def record(self, queue: str, messages: Sequence[Message]) -> None:
-        """Notes published events."""
+        """Records published messages for ``published``, ``live_events``, ``outcomes`` or ``revoked``, depending on
+        the queue. Leaves out the events that resume a flow, and the revocations of single sessions."""
         if queue == EVENTS:
             for each in messages:
                 payload, to = parse(each.body), str(each.headers[TO])
@@ -176,7 +181,7 @@ _room: Room | None = None
 
 
 def current_room() -> Room:
-    """The queues of the current test. Raises PostroomError if it has none."""
+    """Returns the queues of the current test. Raises PostroomError if it has none."""
     if _room is None:
         raise PostroomError(
             "no test is running that has queues of its own; with unittest, PostroomMixin comes before the TestCase: "
@@ -187,7 +192,8 @@ def current_room() -> Room:
 
 @contextmanager
 def open_room() -> Iterator[Room]:
-    """Replaces the broker by queues in memory. Inside another ``open_room``, gives the same queues."""
+    """Replaces the broker by empty queues in memory, also in the environment, and yields their ``Room``. Restores the
+    broker and deletes the queues afterwards. Inside another ``open_room``, only yields the same room."""
     global _room
     if _room is not None:
         yield _room

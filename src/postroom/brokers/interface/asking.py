@@ -32,7 +32,8 @@ class Asking(ABC):
         tell), or after ``seconds``. Raises BrokerError."""
 
     def reports(self, expected: Mapping[str, int], seconds: float, everyone: bool = False) -> list[WorkerReport]:
-        """Returns the workers' state from the consumers of some queues, within ``seconds``. Raises BrokerError.
+        """Asks the consumers of the queues in ``expected`` for their workers' state, and returns the reports that
+        arrive within ``seconds``. Raises BrokerError.
 
         ``expected`` maps each queue to its number of consumers, which lacks those that are stopping. A broker that
         ``knows_consumers`` waits for these too. Another returns when the expected number has answered, or,
@@ -61,8 +62,11 @@ class Asking(ABC):
         return self._first_answer(Cancel(queue, event_id, how), bool)
 
     def _cancel_held(self, queue: str, event_id: str, running: bool, delete: Callable[[], object]) -> bool | None:
-        """Like ``cancel_in_hand``, for a broker that can ``delete`` an event that a consumer holds. The consumer
-        answers before its acknowledgement is stored, so the event would otherwise run if the consumer were lost."""
+        """Cancels an event that a consumer holds, and returns what ``cancel_in_hand`` does. Stops a started event
+        only with ``running``.
+
+        Calls ``delete`` to remove an unstarted event from the broker. The consumer answers before its acknowledgement
+        is stored, so the event would otherwise run if the consumer were lost."""
         answer = self.cancel_in_hand(queue, event_id, Cancelling.UNSTARTED)
         if answer:
             delete()

@@ -142,7 +142,8 @@ def server(url: str, secrets: str | None = None, current_url: Callable[[], str] 
 
 
 def _for_libpq(url: str, given: list[tuple[str, str]]) -> dict[str, str]:
-    """Translates the options that a URL has for other drivers. Raises SettingsError."""
+    """Returns the URL's options, ``given``, as libpq parameters. Translates those of other drivers, and drops those
+    that only tune such a driver. Raises SettingsError for an unknown TLS mode."""
     options = {_RENAMED.get(name.lower(), name.lower()): value for name, value in given}
     for name, value in list(options.items()):
         is_harmless = (name in _SCHEMA_OPTIONS and (value == "public" or "namespace" in options)) or (

@@ -103,7 +103,8 @@ class PostgreSQLBroker(TableBroker):
             self._link.close()
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Asks the sessions that hold the event, or all sessions for reports."""
+        """Sends a question about an event to the sessions that hold it, or a request for reports to all live
+        sessions, and passes their answers to ``take``."""
         if not isinstance(question, list):
             sessions = self._rows(HOLDERS, question.queue, question.event)
         else:

@@ -16,7 +16,8 @@ from .schema import NOW
 
 @cache
 def lock_of(schema: str, lane: str) -> int:
-    """Returns the key for ``LOCK``. That lock serialises the claims of a lane and its counterpart (``beside``)."""
+    """Returns the advisory lock key for ``LOCK``, which serialises the claims of a lane and its counterpart
+    (``beside``)."""
     return lock_number(schema, f"claim {beside(lane) if lane.endswith(URGENT) else lane}")
 
 
@@ -125,9 +126,11 @@ SELECT cardinality(seqs) FROM new WHERE cardinality(seqs) <= $2
 
 
 def events(lane: str, numbers: str) -> str:
-    """Returns SQL for the events of a lane with these numbers, which are a sorted array. If they have no gaps, one
-    index scan finds them all. Otherwise OFFSET forces a lookup for each: the planner may believe that the lane is
-    short, and read all of it."""
+    """Returns a subquery, aliased ``e``, for the events of ``lane`` whose ``seq`` is in the sorted array ``numbers``.
+    Both arguments are SQL.
+
+    If the numbers have no gaps, one index scan finds them all. Otherwise OFFSET forces a lookup for each: the planner
+    may believe that the lane is short, and read all of it."""
     whole = f"{numbers}[cardinality({numbers})] - {numbers}[1] < cardinality({numbers})"
     return f"""(
     SELECT ctid, * FROM postroom.events
@@ -191,7 +194,8 @@ INSERT INTO postroom.dead (published, queue, id, headers, body) SELECT published
 
 
 def _locked(lanes: str, numbers: str) -> str:
-    """Returns SQL for the numbers of those of these events whose rows another transaction has locked."""
+    """Returns SQL that selects the ``seq`` of each event in ``lanes`` and ``numbers`` whose row another transaction
+    has locked. Both arguments are SQL arrays. The query locks the other rows."""
     rows = f"SELECT seq FROM postroom.events WHERE lane = ANY ({lanes}::text[]) AND seq = ANY ({numbers}::bigint[])"  # noqa: S608
     return f"{rows} AND seq <> ALL (ARRAY({rows} FOR UPDATE SKIP LOCKED))"
 

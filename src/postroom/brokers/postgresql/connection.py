@@ -102,7 +102,8 @@ class Connection:
     """One connection, for one thread at a time. Its methods raise psycopg.Error."""
 
     def __init__(self, server: Server, name: str = "postroom") -> None:
-        """Connects. ``pg_stat_activity`` shows ``name``, unless the URL has an ``application_name``."""
+        """Connects, and applies the session settings and the role unless a pooler is in between. ``pg_stat_activity``
+        shows ``name``, unless the URL has an ``application_name``."""
         self.server = server
         self._connection = server.login.connect(
             partial(_Driver.connect, server.conninfo, fallback_application_name=name, autocommit=True)
@@ -170,7 +171,8 @@ class Connection:
 
     @contextmanager
     def round_trip(self) -> Iterator[RoundTrip]:
-        """Yields a pipeline of statements. Leaving the block commits them and waits for their results."""
+        """Yields a pipeline of statements. Leaving the block commits them, waits for their results, and raises the
+        first error. If the block raises in the middle of a transaction, the connection is closed instead."""
         trip = RoundTrip(self._statements, self.server.schema, () if self.direct else self._begin)
         try:
             yield trip

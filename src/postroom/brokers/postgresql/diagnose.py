@@ -177,7 +177,8 @@ def _tables(connection: Connection, user: str, may_create: bool) -> Generator[Fi
 
 
 def hazards(link: Link) -> list[Problem]:
-    """Returns the server's hazards. Raises psycopg.Error and BrokerError if it cannot be read."""
+    """Returns the server's current problems: nearly full disks, transactions that were left open, and a failure to
+    insert a test event. Raises psycopg.Error and BrokerError if the server cannot be read."""
     with link.use(PROBE_TIMEOUT) as connection:
         found = [*_disks(connection), *open_transactions.find(connection.execute)]
     try:
@@ -189,7 +190,8 @@ def hazards(link: Link) -> list[Problem]:
 
 
 def _disks(connection: Connection) -> Iterator[Problem]:
-    """Checks the server's disks if it runs on this host. SQL has no function that returns the free space."""
+    """Yields a problem for each nearly full disk of the server, if it runs on this host. SQL has no function that
+    returns the free space."""
     for data, tablespace, address in connection.execute(_FOLDERS):
         if address is None or is_loopback(address):
             for disk in nearly_full((data, f"{data}/pg_wal", tablespace)):

@@ -78,7 +78,8 @@ class Taker:
 
 @contextmanager
 def taker(connection: Connection) -> Iterator[Taker]:
-    """Yields a ``Taker``, after releasing the claims of dead sessions. Gives back the undeleted events in the end."""
+    """Releases the claims of dead sessions, registers a session, and yields a ``Taker`` for it. Afterwards ends that
+    session, which gives back the undeleted events."""
     liveness.remove_dead(connection)
     session = liveness.register(connection, "postroom").session
     try:

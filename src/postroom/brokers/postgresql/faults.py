@@ -73,7 +73,8 @@ def explain(error: Exception, server: Server) -> str:
 
 
 def failure(error: Exception, server: Server) -> BrokerError:
-    """Converts an error into the BrokerError to raise: ``Refused`` if the server has rejected a value."""
+    """Converts an error into the BrokerError to raise, with ``permanent`` set if retrying is pointless. It is
+    ``Refused`` if the server has rejected a value."""
     refused = is_data_error(error)
     failure = (Refused if refused else BrokerError)(explain(error, server))
     failure.permanent = refused or is_permanent(error)

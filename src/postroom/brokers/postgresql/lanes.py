@@ -60,8 +60,8 @@ def notification(lane: str, events: int) -> str:
 
 
 def is_called(called: str, rank: int, sessions: int) -> bool:
-    """Returns whether a notification addresses the session with this ``rank`` among those that share the lane.
-    ``called`` is the part of the payload after the lane."""
+    """Returns whether a notification addresses the session with this ``rank`` among the ``sessions`` that share the
+    lane. ``called`` is the part of the payload after the lane; if it is malformed, every session is addressed."""
     try:
         events, start = map(int, called.split())
     except ValueError:  # any client can send a NOTIFY

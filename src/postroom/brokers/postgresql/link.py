@@ -85,8 +85,8 @@ class Listening(Link):
         return None if self._connection is None else self._connection.fileno()
 
     def hear(self) -> list[str]:
-        """Returns the payloads that have arrived. After a connection error it returns an empty payload, which makes
-        the caller poll."""
+        """Returns the payloads of the notifications that have arrived. After a connection error it returns one empty
+        payload, which makes the caller poll."""
         try:
             return [] if self._connection is None else self._connection.notifications()
         except psycopg.Error:

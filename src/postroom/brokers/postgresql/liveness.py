@@ -120,7 +120,8 @@ _EXISTING: Final = "SELECT id FROM postroom.sessions WHERE id = ANY ($1::bigint[
 
 
 def register(connection: Connection, name: str, previous: int = 0) -> Registration:
-    """Registers a session. Raises psycopg.Error and EpochEnded.
+    """Inserts the row of a new session and, on a direct connection, takes its advisory lock. ``previous`` is the id
+    of this consumer's last session, or 0. Raises psycopg.Error and EpochEnded.
 
     Ids rise, so that the oldest session of a queue keeps its keys. After a failover or a move the sequence may repeat
     numbers, and a session of the old server must not mistake another one's row for its own. So each epoch adds its
@@ -140,7 +141,8 @@ class EpochEnded(BrokerError):
 
 
 def adopt(connection: Connection, me: int, previous: Collection[int]) -> tuple[list[tuple[int, str]], set[int]]:
-    """Takes over the claims of this consumer's previous sessions, and deletes those sessions.
+    """Transfers the claims of this consumer's ``previous`` sessions to the session ``me``, counting a return for
+    each, and deletes those sessions.
 
     Returns the id and lane of each claim, oldest first, and the sessions that remain because the server has not ended
     their last transaction yet.
@@ -168,7 +170,7 @@ def remove_dead(connection: Connection, me: int = 0) -> set[str]:
 
 
 def leave(connection: Connection, me: int) -> None:
-    """Ends a session cleanly. Its events become ready again, without counting a return."""
+    """Deletes the session ``me`` and releases its lock. Its events become ready again, without counting a return."""
     with connection.round_trip() as trip:
         trip.execute("DELETE FROM postroom.sessions WHERE id = $1", (me,))
         trip.execute("UPDATE postroom.claims SET holder = NULL WHERE holder = $1", (me,))

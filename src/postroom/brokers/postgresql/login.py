@@ -24,8 +24,9 @@ class Login:
         self._current_url = current_url
 
     def connect(self, connect: Callable[..., _T]) -> _T:
-        """Calls ``connect`` with the credentials as keyword arguments. If the server refuses them, asks the
-        application for its current ones, and tries once more if they differ. Exceptions propagate."""
+        """Calls ``connect`` with the credentials as keyword arguments, and returns its result. If the server refuses
+        them, tries the next candidate from the secrets file. Without such a file, asks the application for its
+        current credentials, and tries once more if they differ. Exceptions propagate."""
         if self._secrets:
             for password in secrets_file.passwords(self._secrets, "postgresql_password"):
                 try:
@@ -51,7 +52,8 @@ class Login:
         return {name: value for name, value in login.items() if value and name not in options}
 
     def _renew(self, refused: str) -> bool:
-        """Fetches new credentials, unless another thread has. Returns whether they differ from ``refused``."""
+        """Fetches the application's current URL, unless another thread has, and adopts it if only the login has
+        changed. Returns whether the URL now differs from the ``refused`` one."""
         if self._url == refused and self._current_url is not None:
             try:
                 current = self._current_url()
@@ -66,7 +68,8 @@ class Login:
 
 
 def _is_refusal(error: psycopg.OperationalError) -> bool:
-    """Returns whether the server asked for a password. With several hosts, ``pgconn`` only describes the last."""
+    """Returns whether a connection failed at the login: the server asked for a password, or reported failed
+    authentication. The message counts too because, with several hosts, ``pgconn`` only describes the last."""
     pgconn = error.pgconn
     asked = pgconn is not None and (pgconn.used_password or pgconn.needs_password)
     return asked or "authentication failed" in str(error)

@@ -59,8 +59,8 @@ Query = Callable[[str], Sequence[Sequence[Any]]]
 
 
 def find(query: Query) -> list[Problem]:
-    """Returns the oldest of the transactions that have been open for too long, or that block Postroom. Raises what
-    ``query`` raises."""
+    """Returns a problem for each transaction that has been open for too long or that blocks Postroom, up to
+    ``MAX_LISTED``. ``query`` runs SQL and returns the rows; its exceptions propagate."""
     return [*_of_sessions(query), *_prepared(query)][:MAX_LISTED]
 
 

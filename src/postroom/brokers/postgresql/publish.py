@@ -69,7 +69,8 @@ class Publisher(TablePublisher):
         process_hooks.disconnecting_at_exit[self._thread] = lambda thread: thread.close(EXIT_TIMEOUT)
 
     def declare(self, queue: str) -> None:
-        """Creates the queue if it does not exist. Returns at once."""
+        """Has the publisher's thread create the queue if it does not exist, ignoring database errors. Does not block,
+        and does nothing for a stream."""
         if queue not in self._link.declared and not is_stream(queue):
             self._thread.put(lambda: self._try(lambda connection: self._declare(connection, {queue})))
 
@@ -120,7 +121,8 @@ class Publisher(TablePublisher):
             do(connection)
 
     def _attempt(self, calls: list[Call]) -> list[Call]:
-        """Commits the calls in one transaction. Returns the calls to retry."""
+        """Commits the calls in one transaction, notifies consumers, and wakes each caller with its outcome. Returns
+        the calls to retry on a new connection. If the server rejects the batch, runs each call alone."""
         try:
             connection = self._link.connection()
             connection.give_up_at(max(call.deadline for call in calls))
@@ -180,8 +182,8 @@ class Publisher(TablePublisher):
             execute(_NOTIFY, [self._server.schema, arrays.texts(sorted(payloads))])
 
     def _again(self, calls: list[Call], error: Exception) -> list[Call]:
-        """Handles calls of which nothing was written. Fails them if the error is permanent or their deadlines are
-        near, and returns the others after a pause."""
+        """Returns the calls to retry after ``error``, of which nothing was written, and first pauses if there are
+        any. Fails the others: all if the error is permanent, or else those whose deadlines are near."""
         now = time.monotonic()
         left = [] if faults.is_permanent(error) else [call for call in calls if call.deadline > now + RETRY_INTERVAL]
         for call in calls:

@@ -27,7 +27,8 @@ DELETE FROM postroom.questions WHERE seq = ANY (ARRAY(
 
 
 def ask(link: Link, sessions: Sequence[int], question: Question, seconds: float, take: AnswerCallback) -> None:
-    """Implements ``Broker.ask``: sends the question to these sessions, and polls for their answers."""
+    """Sends the question to these sessions, and passes their answers to ``take``. Polls until ``take`` returns true,
+    all have answered, or ``seconds`` have passed, and then deletes the questions that are left."""
     asker = secrets.token_hex(8)
     until = time.monotonic() + seconds
     words = (None, None, None) if isinstance(question, list) else (question.queue, question.event, question.how)

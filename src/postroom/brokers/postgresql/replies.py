@@ -26,7 +26,8 @@ class Replies(Listening):
         self.address = secrets.token_hex(8)
 
     def hear(self) -> list[str]:
-        """Returns the notifications that concern this address."""
+        """Returns the pending notifications that announce a reply to this address, and the empty ones that ask for a
+        poll."""
         return [each for each in super().hear() if each in ("", f"reply {self.address}")]
 
     def fetch(self) -> list[tuple[str, Reply]]:

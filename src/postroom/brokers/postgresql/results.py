@@ -27,7 +27,9 @@ def _carry_out(link: Link, queries: list[Query]) -> None:
 
 
 def _send(connection: Connection, queries: list[Query]) -> None:
-    """Runs the queries in one synchronous commit. If a crash undid a checkpoint, its step would run again."""
+    """Runs the queries in one transaction, and stores each one's result or error on it. After a lock conflict or a
+    rejected statement, runs each query alone; raises any other error. The commit is synchronous: if a crash undid a
+    checkpoint, its step would run again."""
     try:
         with connection.round_trip() as trip:
             trip.execute(f"SELECT {IMPATIENT}")

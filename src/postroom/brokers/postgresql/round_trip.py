@@ -53,7 +53,8 @@ class RoundTrip:
         self._pgconn.enter_pipeline_mode()
 
     def execute(self, statement: str, values: Sequence[Any] = (), binary: bool = False) -> "Result":
-        """Adds a statement to the current transaction."""
+        """Adds a statement to the current transaction, beginning one if necessary, and returns its future result.
+        With ``binary``, the rows are sent in binary format."""
         if not self._open:
             if self._begin and self._awaited:
                 self.receive(None)
@@ -75,7 +76,7 @@ class RoundTrip:
         return committed
 
     def end(self) -> None:
-        """Commits, and waits until all is done."""
+        """Commits, waits for all results, and leaves pipeline mode. Raises the first error of any statement."""
         self.commit()
         self.receive(None)
         self._pgconn.exit_pipeline_mode()
@@ -83,7 +84,8 @@ class RoundTrip:
             raise self.error
 
     def abandon(self) -> None:
-        """Ends the pipeline after an error in the caller, without committing the current transaction."""
+        """Ends the pipeline after an error in the caller. If a transaction is open, closes the connection so that it
+        is not committed."""
         if self._open:
             self._statements.driver.close()
         else:

@@ -257,7 +257,8 @@ def prepare(connection: "Connection") -> None:
 
 
 def make(connection: "Connection") -> None:
-    """Creates whatever tables are missing. Raises like ``prepare``."""
+    """Creates the missing tables and applies the pending upgrades. Raises psycopg.Error, or BrokerError if the server
+    is too old or this role lacks the privileges."""
     from psycopg import errors
 
     server = connection.server

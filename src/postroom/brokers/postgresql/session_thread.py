@@ -83,7 +83,7 @@ class PostgreSQLThread(SessionThread):
         self._all_at = self._expire_at = self._pass_on_at = 0.0
 
     def takes(self, queue: str) -> list[str]:
-        """Returns the queue's lanes that are assigned to this session."""
+        """Returns the queue's lanes that are assigned to this session, or all lanes if it has not subscribed yet."""
         subscription = self._subscriptions.get(queue)
         return (
             lanes(queue) if subscription is None else [its.name for its in [*subscription.lanes.values()] if its.mine]
@@ -102,7 +102,8 @@ class PostgreSQLThread(SessionThread):
             self._turn(connection)
 
     def _set_deadline(self, connection: Connection) -> None:
-        """Limits how long the next statements wait for a server that does not answer."""
+        """Limits how long the next statements wait for the server: a whole lease, or less than ``RECONNECT_GRACE``
+        while the session holds ordered or limited events."""
         now = time.monotonic()
         lanes = (lane for each in self._subscriptions.values() for lane in each.lanes.values())
         if any(lane.alone and lane.claims for lane in lanes):
@@ -143,7 +144,9 @@ class PostgreSQLThread(SessionThread):
                 self._called(subscription, name, called)
 
     def _called(self, subscription: Subscription, name: str, called: str) -> None:
-        """Handles a notification of new events in the lane ``name``; without ``called``, in its whole queue."""
+        """Marks the lane ``name`` as having events after a notification, unless ``called`` (see ``is_called``)
+        addresses other sessions. Passes the notification on if this session cannot take the events. Without
+        ``called``, marks all lanes of the queue. An unknown lane triggers a poll."""
         lane = subscription.lanes.get(name)
         if lane is None:
             self._poll_at = 0.0  # the first events with keys
@@ -158,7 +161,8 @@ class PostgreSQLThread(SessionThread):
                 self._pass_on({name})
 
     def _pass_on(self, lanes: set[str]) -> None:
-        """Notifies all subscribers of lanes whose events this session has no room for. It is rate-limited."""
+        """Notifies all subscribers of these lanes, whose events this session has no room for. Does nothing within
+        ``PASS_ON_INTERVAL`` of the last time."""
         now = time.monotonic()
         if self._connection is not None and now >= self._pass_on_at:
             self._pass_on_at = now + PASS_ON_INTERVAL
@@ -303,7 +307,8 @@ class PostgreSQLThread(SessionThread):
             self._subscriptions[queue].paused = False  # a pause is reported again, so that these go back
 
     def _sweep_lanes(self, connection: Connection) -> None:
-        """Sweeps the queues of which this session is the first subscriber."""
+        """Runs the ``Sweep`` on the queues of which this session is the first subscriber. Notifies the lanes that
+        have ready events, if they were thought to be empty or belong to another session."""
         first = [each for each in self._subscriptions.values() if each.prefetch and each.rank == 0]
         if first:
             for lane in self._sweep.run(connection, [name for each in first for name in each.lanes]):
@@ -313,7 +318,8 @@ class PostgreSQLThread(SessionThread):
                     connection.notify(lane)
 
     def _read_changes(self, connection: Connection, now: float) -> None:
-        """Reads what other processes have changed since the last poll. Raises Lost if the session was removed."""
+        """Updates the subscriptions with what other processes have changed: new events, pauses, ranks and the next
+        due time. Passes pauses and questions on to the loop. Raises Lost if the session was removed."""
         subscribed = {each.queue: each for each in self._subscriptions.values() if each.prefetch}
         empty = {
             lane.name: lane
@@ -357,8 +363,9 @@ class PostgreSQLThread(SessionThread):
             self._ask(*question)
 
     def _share(self, subscription: Subscription) -> None:
-        """Divides the exclusive lanes among the queue's sessions by rank. All sessions compute the same assignment.
-        Until they agree, the claim statement still keeps each lane to one session at a time."""
+        """Divides the exclusive lanes among the queue's sessions by rank, and recalls the events of the lanes that
+        this session loses. All sessions compute the same assignment. Until they agree, the claim statement still
+        keeps each lane to one session at a time."""
         lost = set()
         for name in lanes(subscription.queue):
             lane = subscription.lanes.get(name)
@@ -380,7 +387,8 @@ class PostgreSQLThread(SessionThread):
     def _ask(
         self, seq: int, asker: str, expires: float, queue: str | None, event: str | None, how: str | None
     ) -> None:
-        """Passes a question to the loop, whose answer comes back as a command."""
+        """Passes a row of the table ``questions`` to the listener on the loop, which then queues a command that
+        stores the answer for ``asker``."""
 
         question: Question = event_question(queue, event, how) if queue and event and how else []
 

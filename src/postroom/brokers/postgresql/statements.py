@@ -104,7 +104,8 @@ FROM (SELECT count(*) AS n FROM (SELECT FROM postroom.delayed WHERE {which} ORDE
 
 
 def _next(start: str) -> str:
-    """Returns SQL for the first queue from ``start`` to ``stop`` that has events."""
+    """Returns SQL for the name of the first queue with ready or delayed events, from the SQL expression ``start`` up
+    to the enclosing query's column ``stop``."""
     first = f"(SELECT lane FROM postroom.{{}} WHERE lane >= {start} AND lane < stop ORDER BY lane LIMIT 1)"  # noqa: S608
     return f"split_part(least({first.format('events')}, {first.format('delayed')}), '#', 1)"
 

@@ -37,7 +37,8 @@ class PendingRead(Struct, eq=False):
     new: bool = True
 
     def attempt(self, connection: Connection) -> None:
-        """Queries once, and resolves the future if there are entries. Raises psycopg.Error."""
+        """Queries once, and resolves the future if there are entries, or fails it on StreamChanged. Raises
+        psycopg.Error."""
         self.new = False
         try:
             entries = self.act(connection)
@@ -137,8 +138,9 @@ class Reader:
         """Does nothing, because the connection is shared."""
 
     def _look(self, connection: Connection) -> list[Entry]:
-        """Queries for new entries, in the shared thread. Raises StreamChanged if the entry that was read last is
-        gone, because later ones may be missing too."""
+        """Returns the entries after the one that was read last, or from the reader's start. Runs in the shared
+        thread. Raises StreamChanged if the entry that was read last is gone, because later ones may be missing
+        too."""
         last = self._last
         if self._after is None:
             self._after = offsets.before(connection, self._stream, time.monotonic() - self._since)

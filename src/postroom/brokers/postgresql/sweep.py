@@ -78,7 +78,8 @@ class Sweep:
         self.due = 0.0
 
     def run(self, connection: Connection, lanes: Sequence[str]) -> set[str]:
-        """Repairs these lanes where necessary. Returns those that have ready events. Raises psycopg.Error."""
+        """Makes the unreachable events of these lanes ready, advances lagging sequences, and schedules the next
+        sweep. Returns the lanes that have ready events, or none if the search times out. Raises psycopg.Error."""
         began = time.monotonic()
         try:
             with connection.round_trip() as trip:
@@ -103,7 +104,8 @@ class Sweep:
 
 
 def unreachable(connection: Connection) -> dict[str, int]:
-    """Counts the events that violate the invariant, by queue. Changes nothing. Raises psycopg.Error."""
+    """Returns, by queue, how many events no session holds and no claim would reach. Changes nothing. Raises
+    psycopg.Error."""
     lanes = [lane for (lane,) in connection.execute("SELECT DISTINCT lane FROM postroom.positions")]
     found: dict[str, int] = {}
     for lane, number in connection.execute(_UNREACHABLE, (lanes,)):

@@ -49,7 +49,8 @@ _SAME: Final = f"SELECT 1 WHERE {_IS_HERE}"
 
 
 def _may_insert(role: str) -> str:
-    """Returns the condition that a role may publish. Its parameter is the broker's schema."""
+    """Returns an SQL condition: ``role``, an SQL expression, may insert into the tables of events and streams. Its
+    one placeholder is for the broker's schema."""
     return f"""3 = (
     SELECT count(*) FROM pg_class its JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = %s AND relname IN ('events', 'delayed', 'entries')
@@ -152,8 +153,9 @@ class Transactions:
     def _if_here(
         self, place: ConnectionTarget, execute: Execute, queue: str | None, statement: str, values: Sequence[Any]
     ) -> bool:
-        """Runs a statement that ends with ``_IS_HERE``, unless this queue's events belong in the outbox. Returns
-        whether it has found or written a row."""
+        """Runs a statement that ends with ``_IS_HERE``, and returns whether it has found or written a row. Returns
+        False if the connection does not lead to the broker, or this queue's events belong in the outbox. Caches the
+        check of the connection by ``place``."""
         try:
             target = self._targets.get(place)
             if target is not None and time.monotonic() < target.again:
@@ -171,7 +173,8 @@ class Transactions:
             raise
 
     def _needs_outbox(self, target: _Checked, execute: Execute, queue: str | None) -> bool:
-        """Returns whether the current role may not publish, or would overtake the events of one that may not."""
+        """Returns whether the current role may not publish, and then remembers the queue. For a remembered queue,
+        also returns True while the outbox has events of it, which a direct insert would overtake."""
         if target.depends_on_role and not _any_row(execute, _MAY_INSERT, [self._server.schema]):
             if queue is not None:
                 self._diverted.add(queue)
@@ -183,8 +186,8 @@ class Transactions:
         )
 
     def _check(self, place: ConnectionTarget, execute: Execute) -> _Checked:
-        """Checks whether a connection leads to the broker. Raises BrokerError if that cannot be determined and there
-        is no outbox."""
+        """Returns whether the application's connection leads to the broker and its roles may publish there, as a
+        ``_Checked``. Raises BrokerError if that cannot be determined and there is no outbox."""
         outbox = _any_row(execute, _HAS_OUTBOX, [])
         try:
             (here,) = self._publisher.ask(lambda its: its.execute(_WHERE), CHECK_TIMEOUT if outbox else self._timeout)
@@ -203,7 +206,8 @@ class Transactions:
     def _check_roles(
         self, place: ConnectionTarget, execute: Execute, here: tuple[str | None, str], again: float
     ) -> _Checked | None:
-        """Returns None if the connection does not lead to ``here``, or none of its roles may publish."""
+        """Returns a ``_Checked``, valid until ``again``, that says whether all or only some of the connection's roles
+        may publish. Returns None if none may, or if the connection does not lead to ``here``."""
         schema = self._server.schema
         if _any_row(execute, _EVERY_ROLE_MAY_INSERT, [schema, place.user, schema, *here]):
             return _Checked(here, again)

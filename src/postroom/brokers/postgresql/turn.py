@@ -99,7 +99,8 @@ class Subscription(TableSubscription, kw_only=True):
         return self.beyond - self.held_urgent if free <= 0 and lane.urgent else free
 
     def wanted(self) -> list[Lane]:
-        """Returns the lanes from which it is worth claiming now."""
+        """Returns this session's lanes that may have events and that it has room for. Returns none while the queue is
+        paused or too many settlements are postponed, and no exclusive lanes while ``keys_held_back``."""
         if self.paused or (self.held >= self.prefetch and self.held_urgent >= self.beyond):
             return []
         if len(self.postponed) >= MAX_POSTPONED:
@@ -234,7 +235,8 @@ class Turn:
         self._find_locked()
 
     def run(self) -> None:
-        """Sends all statements, and reads their results. Raises Lost and psycopg.Error."""
+        """Gives back, claims and settles events in one round trip, and adds the claimed ones to ``deliveries``.
+        Postpones the settlements whose rows are locked. Raises Lost if the session was removed, and psycopg.Error."""
         claimed = False
         self._postpone()
         if self._back:  # another session may claim these events at once, and must see their attempts
@@ -257,7 +259,8 @@ class Turn:
         self._delete_empty()
 
     def adopt(self, adopted: Sequence[Claim]) -> None:
-        """Fetches the events of claims that this session has taken over."""
+        """Fetches the events of claims that this session has taken over, counts them as held, and adds them to
+        ``deliveries``. Deletes the claims that have no events left."""
         with self._connection.round_trip() as trip:
             fetched = [(claim, self._fetch(trip, claim)) for claim in adopted]
         for claim, events in fetched:
@@ -340,7 +343,8 @@ class Turn:
         return standing
 
     def _settle_again(self, error: psycopg.Error) -> Result | None:
-        """Repeats the settlements after a lock timeout or a data error. Raises any other error."""
+        """Repeats the settlements after a lock timeout or a data error, and postpones those of locked events. Returns
+        the result of the last ``SETTLE`` statement, if any. Raises any other error."""
         while isinstance(error, errors.LockNotAvailable) or faults.is_data_error(error):
             found = self._find_locked()
             for seq in found:
@@ -392,7 +396,9 @@ class Turn:
                 self._changes.remove(change)
 
     def _settle_separately(self) -> Result | None:
-        """Repeats each change in a transaction of its own, so that a data error fails only that one."""
+        """Repeats each change in a transaction of its own, so that a data error fails only that one, whose event
+        stays held. Then sends the acknowledgements, and returns the result of the last ``SETTLE`` statement, if
+        any."""
         for change in self._changes:
             try:
                 with self._connection.round_trip() as trip:
@@ -431,7 +437,8 @@ class Turn:
                 self._notify.add(change.queue)
 
     def _let_go(self, queue: str, seq: int) -> str:
-        """Stops counting an event as held, and returns its lane."""
+        """Stops counting an event as held, and returns its lane. If it was the last of its claim, marks the claim for
+        deletion in this turn."""
         claim = self._in_hand.pop(seq)
         claim.left -= 1
         subscription = self._subscriptions[queue]

@@ -112,7 +112,8 @@ class SQLiteBroker(TableBroker):
         self._handle.disconnect()
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Asks the consumers through their sockets, which every user who may write the file can reach."""
+        """Sends a question about an event to the consumers that hold it, or a request for reports to all, and passes
+        their answers to ``take``. Every user who may write the file can reach their sockets."""
         if not isinstance(question, list):
             rows = self._rows(HOLDERS, question.queue, question.event)
         else:
@@ -206,7 +207,8 @@ class SQLiteBroker(TableBroker):
         return Replies(self.path)
 
     def _release_dead_sessions(self) -> None:
-        """Releases the events of dead sessions, in case no consumer is running that would do it."""
+        """Removes dead sessions and their files, and makes their events ready, in case no consumer is running that
+        would do it."""
         dead = self._rows(DEAD_SESSIONS)
         if dead:
             with self._writing() as connection:
@@ -216,7 +218,8 @@ class SQLiteBroker(TableBroker):
                     liveness.delete_files(self.path, session)
 
     def _delete(self, queue: str, table: str, which: str) -> int:
-        """Deletes the queue's current rows from ``table`` in batches, and returns their number."""
+        """Deletes the queue's current rows from ``table`` in batches, and returns their number. ``which`` is empty,
+        or a further SQL condition that ends with ``AND``."""
         ((last,),) = self._rows(f"SELECT max(seq) FROM {table}")  # noqa: S608
         page = f"""
 DELETE FROM {table} WHERE seq IN (

@@ -69,7 +69,8 @@ def others_take(connection: sqlite3.Connection, number: int, session: int) -> bo
 
 
 def promote(connection: sqlite3.Connection, now: float) -> set[int]:
-    """Appends due events to their queues, in order of due time. Returns the ids of those queues."""
+    """Appends up to ``PROMOTE_BATCH_SIZE`` delayed events that are due at ``now`` to their queues, in order of due
+    time. Returns the ids of those queues."""
     rows = connection.execute(
         f"SELECT seq, queue FROM events WHERE state = {DELAYED} AND due <= ?"  # noqa: S608
         f" ORDER BY due, seq LIMIT {PROMOTE_BATCH_SIZE}",

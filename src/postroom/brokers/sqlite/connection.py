@@ -79,7 +79,8 @@ class Handle:
         _handles.add(self)
 
     def connection(self, deadline: float) -> sqlite3.Connection:
-        """Returns the connection, opening it if necessary. Raises sqlite3.Error or BrokerError, like ``connect``."""
+        """Returns the connection, opening a new one if there is none or it is ``outdated``. Waits for a locked file
+        until ``deadline``. Raises sqlite3.Error or BrokerError, like ``connect``."""
         if self.outdated():
             self.close()
         if self._connection is None:
@@ -103,7 +104,8 @@ class Handle:
 
     @contextmanager
     def transaction(self, durable: bool = True) -> Iterator[sqlite3.Connection]:
-        """Yields the connection in a write transaction, while holding ``lock``.
+        """Yields the connection in a write transaction, while holding ``lock``. Commits after the block, or rolls
+        back if it raises.
 
         Unless ``durable``, the commit does not wait for the disk. It then survives a crash of this process, but a
         power cut may undo it. Earlier durable commits are not affected."""
@@ -139,8 +141,8 @@ class Handle:
             raise
 
     def commit(self) -> None:
-        """Returns when the transaction is on disk, in the files that other processes read. Raises CommitUnknown if
-        that is not certain, or sqlite3.Error if nothing was written."""
+        """Commits the transaction. Raises CommitUnknown after an I/O error or if the files were replaced, because
+        other processes may then not see it. Raises sqlite3.Error if nothing was written."""
         assert self._connection is not None
         try:
             self._connection.execute("COMMIT")
@@ -193,7 +195,8 @@ class Handle:
         self._close_locks()
 
     def abandon(self) -> None:
-        """Leaks a connection that a thread of the parent was using at the fork, so that it is never closed here."""
+        """Leaks a connection that a thread of the parent was using at the fork, so that it is never closed here.
+        Records whether it was in a transaction, and closes this process's copy of the locks."""
         import ctypes
 
         with suppress(sqlite3.ProgrammingError):  # the parent's thread had just closed it
@@ -262,7 +265,8 @@ def _identities(path: str) -> list[tuple[int, int]]:
 
 
 def _close_outdated(path: str, deadline: float) -> None:
-    """Closes the outdated connections of this process. While one is open, SQLite gives its index to new ones too."""
+    """Closes this process's outdated connections to ``path``: while one is open, SQLite gives its index to new ones
+    too. Raises Busy if another thread still uses one at ``deadline``."""
     for handle in list(_handles):
         # The thread that holds its lock may be waiting to open it again. Then it has closed it.
         while handle.path == path and handle.outdated():
@@ -322,7 +326,8 @@ class DatabaseLocks:
                 self._descriptor = os.open(path, os.O_RDONLY)
 
     def needs_tables(self) -> bool:
-        """Returns whether the file is new. Creating its tables takes a lock that conflicts with ``share``."""
+        """Returns whether the file is new, that is, not in WAL mode yet; always False if locks are not supported.
+        Creating its tables takes a lock that conflicts with ``share``."""
         return self._descriptor is not None and os.pread(self._descriptor, 2, 18) != _WAL_FORMAT
 
     def share(self) -> None:
@@ -366,8 +371,8 @@ _indexes: "weakref.WeakValueDictionary[str, IndexLock]" = weakref.WeakValueDicti
 
 
 def index_lock(path: str) -> IndexLock | None:
-    """Returns the lock on the index of the database at ``path``, which lasts while it is referenced. Raises Busy
-    while another process resets the index.
+    """Returns the lock on the index of the database at ``path``, which lasts while it is referenced, or None if locks
+    are not supported. Raises Busy while another process resets the index, and BrokerError if it was deleted.
 
     All connections of a process share it, because closing its descriptor releases SQLite's locks for all of them."""
     if not locks_supported():

@@ -147,7 +147,8 @@ def _content(path: Path) -> Iterator[Finding]:
 
 
 def hazards(handle: Handle) -> list[Problem]:
-    """Checks the file's disk, and that an event could be written. A forgotten transaction keeps the file locked."""
+    """Returns the file's current problems: a nearly full disk, and a failure to insert a test event, as when a
+    forgotten transaction keeps the file locked. The insert is rolled back."""
     found = [low_disk(disk, "the broker's file") for disk in nearly_full([str(Path(handle.path).parent)])]
     deadline = time.monotonic() + handle.timeout
     with handle.lock:

@@ -129,7 +129,8 @@ class SQLiteSegments:
 
     @contextmanager
     def _connection(self, create: bool) -> Iterator[sqlite3.Connection | None]:
-        """Yields a connection, or None if there are no tables and ``create`` is false."""
+        """Yields a new connection. If the file or its tables are missing, creates them with ``create``, and otherwise
+        yields None. Converts OSError and sqlite3.Error, also of the block, into BrokerError."""
         try:
             if not self._file.exists():
                 if not create:
@@ -175,8 +176,8 @@ def _used(connection: sqlite3.Connection) -> int:
 
 
 def _trim_some(connection: sqlite3.Connection, before: float, size: int) -> bool:
-    """Deletes the oldest segments that end before this time, up to a hundredth of ``size``, which keeps the journal
-    small. Returns whether there were any."""
+    """Deletes the oldest segments that end before the time ``before``, and extends the gap ``TRIMMED`` over them.
+    Stops at a hundredth of ``size``, which keeps the journal small. Returns whether there were any."""
     oldest = "SELECT id, last, size FROM history WHERE last < ? ORDER BY last LIMIT 500"
     ids, until, room = [], 0.0, min(size // 100, 4_000_000)
     for id, last, its_size in connection.execute(oldest, (before,)).fetchall():

@@ -98,7 +98,8 @@ class Registration:
         return self._lock is not None and self._lock.present() and self.socket is not None and self.socket.present()
 
     def mend(self, connection: sqlite3.Connection) -> None:
-        """Recreates the lock and the socket if their files were removed. Call it in a transaction."""
+        """Recreates the lock and the socket if their files were removed, and stores their names in the session's row.
+        Call it in a transaction."""
         connection.execute("UPDATE holds SET lock = ?, socket = ? WHERE id = ?", (*self.prepare(), self.id))
 
     def be_lenient(self) -> None:
@@ -198,7 +199,8 @@ class Lock:
         self.leave()
 
     def leave(self) -> None:
-        """Closes the file. Another process that has it open, as the parent of a fork does, keeps it locked."""
+        """Closes the file without deleting it. Another process that has it open, as the parent of a fork does, keeps
+        it locked."""
         if _held.pop(self._key, None) is not None:
             os.close(self._file)
 

@@ -60,8 +60,8 @@ class Publisher(TablePublisher):
             calls = again + calls[MAX_CALLS_PER_COMMIT:]
 
     def _commit_or_split(self, calls: list[Call]) -> list[Call]:
-        """Commits the calls together, or one by one if that fails. Returns the calls to retry, because the file was
-        locked and their deadlines have not passed."""
+        """Commits the calls together, or one by one if that fails, and records each failure on its call. Returns the
+        calls to retry, because the file was locked and their deadlines have not passed."""
         try:
             self._commit(calls)
         except Exception as error:  # noqa: BLE001 - raised in the caller's thread
@@ -110,7 +110,8 @@ class Publisher(TablePublisher):
                     wake.notify(self._path, sockets[name], wake.ANYTHING if name in with_urgent else number, enough)
 
     def _insert(self, connection: sqlite3.Connection, call: Call, numbers: dict[str, int]) -> bool:
-        """Inserts the events of a call, and returns whether any of them is urgent."""
+        """Inserts the events of a call, and returns whether any of them is urgent. Creates the queue if necessary,
+        and stores its id in ``numbers`` under its name."""
         number = numbers.get(call.queue) or self._queues.get(call.queue) or declare(connection, call.queue)
         numbers[call.queue] = number
         now = time.time()
@@ -136,7 +137,8 @@ class Publisher(TablePublisher):
 
 
 def _to_wake(call: Call) -> int:
-    """Returns how many sessions to wake for this call. One is enough for delayed events."""
+    """Returns how many sessions to wake for this call: one for each ready event. Delayed events need one in all, or
+    none if they are due beyond ``NOTIFY_HORIZON``."""
     if call.due is None:
         return len(call.messages)
     return 1 if call.due - time.monotonic() < NOTIFY_HORIZON else 0

@@ -25,7 +25,9 @@ LAST = b"\n"  # ends the last datagram of an answer, except those of release ad9
 
 
 def ask(database: str, sockets: Collection[str], question: Question, seconds: float, take: AnswerCallback) -> None:
-    """Implements ``Broker.ask`` for the consumers with these socket addresses."""
+    """Sends the question to the consumers at these socket addresses, repeatedly, and passes their answers to
+    ``take``. Returns when ``take`` returns true, when all have answered or ended, or after ``seconds``. Raises
+    BrokerError if there is no socket for the answers."""
     mine = WakeSocket(database)
     try:
         if mine.address is None:
@@ -61,7 +63,8 @@ def _name(address: str) -> str:
 
 
 def _sent(mine: WakeSocket, datagram: bytes, address: str) -> bool:
-    """Sends a question. Returns False if the consumer has ended; after any other error it is asked again."""
+    """Sends a question to ``address``. Returns False if that consumer has ended, and True otherwise, also after any
+    other error, so that it is asked again."""
     try:
         mine.send(datagram, address)
     except OSError as error:
@@ -100,7 +103,8 @@ def answer(mine: WakeSocket, asker: str, question: Question, listener: Listener)
 
 
 def _send_when_room(mine: WakeSocket, datagram: bytes, asker: str, deadline: float) -> None:
-    """Waits for the asker to read, because the reports of more than about 500 queues exceed a socket's buffer."""
+    """Sends a datagram, and retries until ``deadline`` while the asker's buffer is full; then raises BlockingIOError.
+    The reports of more than about 500 queues exceed that buffer."""
     while True:
         try:
             return mine.send(datagram, asker)

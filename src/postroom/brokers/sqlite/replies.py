@@ -33,7 +33,9 @@ class Replies:
         return [] if self._socket is None else [str(queue) for queue in self._socket.receive()[0]]
 
     def fetch(self) -> list[tuple[str, Reply]]:
-        """Checks for replies before taking the write lock. Returns nothing if the file is locked."""
+        """Deletes a batch of this address's replies and returns them, each with the id of its request. Takes the
+        write lock only if there are any. Returns nothing if the file is locked, and raises BrokerError for other
+        errors."""
         try:
             if self._socket is None:
                 self._socket = wake.WakeSocket(self._handle.path, self.address)

@@ -17,7 +17,8 @@ def results(path: str) -> ResultsThread:
 
 
 def _carry_out(handle: Handle, queries: list[Query]) -> None:
-    """Runs the queries in one durable transaction. If a power cut undid a checkpoint, its step would run again."""
+    """Runs the queries together, and stores each one's result or error on it. If one is at fault, runs each alone.
+    Changes are committed durably: if a power cut undid a checkpoint, its step would run again."""
     changes = any(query.changes for query in queries)
     try:
         with handle.transaction() if changes else handle.reading() as connection:

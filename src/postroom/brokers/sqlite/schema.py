@@ -205,7 +205,8 @@ def _use_write_ahead_log(connection: sqlite3.Connection, path: str) -> None:
 
 
 def _make_tables(connection: sqlite3.Connection, path: str) -> None:
-    """Creates the missing tables and indexes. It is idempotent, because processes may race to call it."""
+    """Creates the missing tables and indexes, and raises the schema's version. Raises BrokerError for another
+    program's database. It is idempotent, because processes may race to call it."""
     with connection:  # commits in the end, or undoes it
         connection.execute("BEGIN IMMEDIATE")
         ((version,),) = connection.execute("PRAGMA user_version").fetchall()

@@ -154,7 +154,9 @@ class SQLiteThread(SessionThread):
             wake.notify(self._path, sockets, queue, len(sockets))
 
     def _poll(self, everyone: bool) -> None:
-        """Polls for other processes' changes, does periodic cleanup, and releases the events of dead sessions."""
+        """Polls for other processes' changes, does periodic cleanup, and releases the events of dead sessions.
+        Reports a loss if this session's row is gone. With ``everyone``, probes all other sessions instead of a
+        sample."""
         with self._handle.reading() as connection:
             ((changes,),) = connection.execute("PRAGMA data_version").fetchall()
             if (self._handle.openings, changes) != self._version:

@@ -17,14 +17,16 @@ _DEAD_SESSIONS: Final = "(SELECT id FROM holds WHERE NOT alive(lock))"
 
 
 def _first(state: int, place: str, more: str = "") -> str:
-    """Returns SQL for the queue's first events in this state. ``place`` is the two sort columns."""
+    """Returns SQL for the queue's first events in this state. ``place`` is the two sort columns, and ``more`` a
+    further condition that begins with ``AND``."""
     return f"""SELECT * FROM (
         SELECT {place}, seq, {_MESSAGE} FROM events WHERE state = {state} AND queue = {_QUEUE} {more}
         ORDER BY 2, seq LIMIT ?2)"""  # noqa: S608
 
 
 def _next(state: int, index: str) -> str:
-    """Returns SQL for a page of the queue's events in this state, which have this partial index."""
+    """Returns SQL for a page of ``Statements.next_ready``, with only the events in ``state``. ``index`` names the
+    partial index of that state."""
     return f"""SELECT * FROM (
         SELECT seq, state = {IN_HAND} AND holder NOT IN {_DEAD_SESSIONS}, {_MESSAGE} FROM events INDEXED BY {index}
         WHERE state = {state} AND queue = {_QUEUE} AND seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4)"""  # noqa: S608

@@ -47,7 +47,8 @@ class Subscription(TableSubscription, kw_only=True):
         return max(0, self.prefetch - self.held)
 
     def wants(self) -> bool:
-        """Returns whether it is worth claiming from this queue now."""
+        """Returns whether to claim from this queue now: it is not paused, and may have events that there is room
+        for."""
         if self.paused:
             return False
         if self.held < self.prefetch:
@@ -184,7 +185,8 @@ class Turn:
                 self._claim(subscription)
 
     def _must_stand_by(self, subscription: Subscription) -> bool:
-        """Returns whether another session consumes this limited queue, or still holds some of its events."""
+        """Returns whether the queue is limited, and another session subscribed to it earlier or still holds some of
+        its events. Records that in the subscription. Returns False while this session holds events of the queue."""
         if not subscription.limited or subscription.held:
             return False
         subscription.stands_by = subscription.empty = others_take(self._connection, subscription.id, self._session)
@@ -192,7 +194,8 @@ class Turn:
         return subscription.stands_by
 
     def write_state(self, renew: bool) -> None:
-        """Stores whether publishers should wake this session. With ``renew``, also renews its lease."""
+        """Stores whether publishers should wake this session, and calls ``find_waiting``. With ``renew``, also renews
+        the session's lease."""
         for subscription in self.subscriptions.values():
             waiting = subscription.empty and subscription.free() > 0 and not subscription.stands_by
             if waiting != subscription.waiting:
@@ -233,7 +236,9 @@ class Turn:
             subscription.empty = self._claim_from(subscription, OTHERS, limit) < limit
 
     def _claim_from(self, subscription: Subscription, places: Places, limit: int) -> int:
-        """Claims up to ``limit`` events in this range of sequence numbers, and returns how many it got."""
+        """Claims up to ``limit`` events in this range of sequence numbers, adds them to ``deliveries``, and returns
+        their number. If the result is too large, claims none, halves the next claim, and returns ``limit`` so that
+        the queue does not count as empty."""
         try:
             deliveries, size = claim(
                 self._connection, self._session, subscription.queue, subscription.id, places, limit
@@ -249,7 +254,8 @@ class Turn:
         return len(deliveries)
 
     def _moved(self, copy_it: str, values: tuple[object, ...], seq: int) -> bool:
-        """Copies an event with ``copy_it``, and deletes the original. Returns False if it is no longer held."""
+        """Copies the event ``seq`` with the INSERT statement ``copy_it``, and deletes the original. ``values`` are
+        the statement's first parameters. Returns False if the event is no longer held."""
         if self._connection.execute(copy_it, (*values, seq, self._session)).rowcount != 1:
             return False
         self._connection.execute("DELETE FROM events WHERE seq = ?", (seq,))
@@ -280,7 +286,7 @@ def standing(connection: sqlite3.Connection, session: int) -> tuple[bool, float 
 
 
 def enter(connection: sqlite3.Connection, subscription: Subscription, session: int) -> None:
-    """Stores a subscription. Call it in a transaction."""
+    """Stores a session's subscription, and resets its flags ``empty`` and ``waiting``. Call it in a transaction."""
     connection.execute("INSERT OR REPLACE INTO subscriptions (queue, hold) VALUES (?, ?)", (subscription.id, session))
     subscription.empty = subscription.waiting = False
 

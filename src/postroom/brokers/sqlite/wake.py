@@ -117,7 +117,8 @@ def subscribed(connection: sqlite3.Connection, queue: int, which: str = "") -> l
 
 
 def notify(database: str, sockets: Sequence[str], queue: int, enough: int) -> None:
-    """Wakes ``enough`` of these sessions, chosen at random so that they share the work."""
+    """Sends the queue's id, or ``ANYTHING``, to these sockets until ``enough`` sessions are woken. Skips dead ones.
+    The order is random, so that the sessions share the work."""
     data = str(queue).encode()
     for address in random.sample(sockets, len(sockets)) if len(sockets) > 1 else sockets:
         try:
@@ -163,7 +164,8 @@ def _with_short_name(folder: str, act: Callable[[str], object]) -> None:
 
 
 def _private_folder() -> Path:
-    """Returns the user's private folder for sockets, which has a short path. Raises OSError if it is not private."""
+    """Returns the user's private folder for sockets, which has a short path, creating it if necessary. Raises OSError
+    if it is not private."""
     base = Path(tempfile.gettempdir())
     if len(os.fsencode(base)) > MAX_FOLDER_LENGTH:
         base = Path("/tmp")  # noqa: S108 - the folder beneath is private
@@ -176,7 +178,8 @@ def _private_folder() -> Path:
 
 
 def _link(file: Path) -> None:
-    """Makes a link to this socket in the private folder, if that is possible."""
+    """Makes a symbolic link to this socket in the private folder, after removing the dead sockets there. Ignores
+    OSError."""
     with contextlib.suppress(OSError):
         private = _private_folder()
         _sweep(os.fspath(private))
@@ -184,7 +187,8 @@ def _link(file: Path) -> None:
 
 
 def _sweep(folder: str) -> None:
-    """Removes the sockets of killed processes, whose databases may never be opened again."""
+    """Removes the sockets in ``folder`` on which nobody listens, and broken links. Killed processes leave them
+    behind, and their databases may never be opened again."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         probe.setblocking(False)
         for path in Path(folder).iterdir():

@@ -126,7 +126,8 @@ class TableBroker(Broker):
         self._publisher.publish(queue, messages, delay, timeout)
 
     def request(self, queue: str, message: Message, timeout: float, reply: "Future[Reply]") -> None:
-        """Blocks until the request is committed. Raises NotPublished or PublishUnknown."""
+        """Publishes a request, and blocks until it is committed. The future ``reply`` gets the reply later. Raises
+        NotPublished or PublishUnknown."""
         from .requests import Requests
         from .watch import own
 
@@ -173,7 +174,8 @@ class TableBroker(Broker):
         return [(max(0.0, delay), message(*rest)) for _, _, delay, *rest in rows]
 
     def browse(self, queue: str, state: EventState, visit: Callable[[Browsed], bool]) -> None:
-        """Reads page by page, and locks nothing."""
+        """Passes the queue's events in this state to ``visit``, until it returns true. The ready ones include those
+        that are due or in hand. Reads page by page, and locks nothing."""
         any(map(visit, self._browsed(queue, state)))
 
     def _browsed(self, queue: str, state: EventState) -> Iterator[Browsed]:
@@ -204,7 +206,8 @@ class TableBroker(Broker):
     # Changes.
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Deletes the event if it is waiting, and otherwise asks the consumer that holds it."""
+        """Deletes the event if it is waiting, and otherwise asks the consumer that holds it to cancel it; a started
+        event only with ``running``. Returns whether it was cancelled, and False if no consumer answers in time."""
         until = time.monotonic() + ANSWER_TIMEOUT
         while (deleted := self._delete_waiting(queue, event_id)) is None:
             answer = self._cancel_held(queue, event_id, running, lambda: self._delete_even_if_held(queue, event_id))
@@ -234,8 +237,9 @@ class TableBroker(Broker):
         return total
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        """Sweeps page by page. If ``judge`` raises, its page is unchanged and earlier pages stay done. A letter that
-        a concurrent sweep has removed counts as kept."""
+        """Takes the action that ``judge`` returns for each dead letter, page by page, and returns the count of each
+        action. If ``judge`` raises, its page is unchanged and earlier pages stay done. A letter that a concurrent
+        sweep has removed counts as kept."""
         counts = dict.fromkeys(SweepAction, 0)
         for page in self._dead_pages(queue, REQUEUE_BATCH_SIZE):
             judged = [(number, letter, judge(letter)) for number, letter in page]
@@ -255,7 +259,8 @@ class TableBroker(Broker):
         return counts
 
     def move_out(self, queue: str, receive: MoveCallback) -> None:
-        """Moves out the events that exist now. Delayed events that are due in the same second share a batch."""
+        """Passes the current ready events, delayed events and dead letters to ``receive`` in batches, and deletes
+        each batch afterwards. Delayed events that are due in the same second share a batch."""
         for ready in self._take_ready(queue):
             receive(ready, 0, False)
         for page in self._delayed_pages(queue):

@@ -44,7 +44,8 @@ class Turn(Protocol):
         """Stores a reply for the caller of a request until ``expires``, in seconds since the epoch."""
 
     def subscribe(self, queue: str, prefetch: int, ordered: bool, limited: bool, beyond: int) -> object:
-        """Implements ``Session.subscribe``. A ``prefetch`` of 0 ends the subscription."""
+        """Starts or changes the subscription to a queue, with the arguments of ``Session.subscribe``. A ``prefetch``
+        of 0 ends it."""
 
 
 class Command(Struct):
@@ -70,7 +71,8 @@ class CommandQueue(Sleeper):
         self._urgent = self._woken = False
 
     def put(self, command: Command, urgent: bool) -> None:
-        """Adds a command. Called on the loop."""
+        """Adds a command, and wakes the thread if necessary. Unless ``urgent``, the command may wait ``BATCH_DELAY``
+        for others. Called on the loop."""
         self._commands.append(command)
         if (urgent and not self._urgent) or not self._woken:
             self._urgent = self._urgent or urgent
@@ -99,7 +101,8 @@ class CommandQueue(Sleeper):
         return taken
 
     def sleep(self, seconds: float, descriptor: int | None) -> bool:
-        """Sleeps like ``Sleeper.sleep``, and also wakes for a new command."""
+        """Sleeps for ``seconds``, or until a new command arrives or ``descriptor`` is readable. Returns whether the
+        descriptor is readable."""
         readable = super().sleep(seconds, descriptor)
         if not self._commands:  # it was woken for commands taken before; those that follow must wake it again
             self._woken = False

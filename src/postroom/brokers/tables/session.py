@@ -82,11 +82,13 @@ class TableSession(Session):
         return await self._move(delivery, lambda turn: turn.bury(delivery.queue, delivery.tag, headers))
 
     def note(self, delivery: Delivery, headers: Headers) -> Coroutine[Any, Any, bool]:
-        """Queues the command at once, so that it precedes a ``give_back`` that follows before it is awaited."""
+        """Changes an event's headers, and returns an awaitable for whether the event was still held. Queues the
+        command at once, so that it precedes a ``give_back`` that follows before it is awaited."""
         return self._note([delivery], headers)
 
     async def note_starts(self, deliveries: Sequence[Delivery]) -> bool:
-        """Needs one statement for all events that have the same headers."""
+        """Adds the header ``STARTED`` to these events, with one statement for all that have the same headers. Returns
+        whether all were still held."""
         alike: defaultdict[tuple[tuple[str, Header], ...], list[Delivery]] = defaultdict(list)
         for delivery in deliveries:
             alike[tuple(delivery.message.headers.items())].append(delivery)
@@ -104,7 +106,8 @@ class TableSession(Session):
         return noted()
 
     async def reply(self, delivery: Delivery, reply: Reply) -> None:
-        """Stores the reply, in the transaction of the acknowledgement or in an earlier one."""
+        """Queues the reply to a request, without waiting. It is stored in the transaction of the acknowledgement or
+        in an earlier one, and expires at the request's deadline or after ``REPLY_RETENTION``."""
         headers = delivery.message.headers
         expires = h.moment(headers, h.DEADLINE) or time.time() + REPLY_RETENTION
         caller, identity = h.text(headers, h.REPLY_TO), h.text(headers, h.CORRELATION) or delivery.message.id
@@ -121,7 +124,8 @@ class TableSession(Session):
         return self._exclusive_until
 
     async def owed(self, queue: str) -> int:
-        """Returns 1 if any event is ready that this session may claim, and otherwise 0."""
+        """Returns 1 if any event is ready that this session may claim, and otherwise 0, as also while the prefetch is
+        reached or the thread is backing off."""
         if self._thread.troubled or self._counts[queue] >= self._prefetch.get(queue, 0):
             return 0
         return int(await self._loop.run_in_executor(None, self._broker.waits, queue, self._thread.takes(queue)))
@@ -142,7 +146,8 @@ class TableSession(Session):
         await asyncio.wait([self._thread.stop(), closing], timeout=CLOSE_TIMEOUT)
 
     async def _move(self, delivery: Delivery, act: Callable[[Turn], object]) -> bool:
-        """Runs a command that retries or buries an event. Raises Refused, in which case the event is still held."""
+        """Runs ``act``, which retries or buries the event, in the thread. Returns False if the event was no longer
+        held. Raises Refused, in which case the event is still held."""
         if not self._let_go([delivery]):
             return False
         generation = self._generation
@@ -191,7 +196,7 @@ class TableSession(Session):
             self._listener.delivered(deliveries)
 
     def tell(self, call: Callable[[Listener], object]) -> None:
-        """Calls a method of the listener, unless the session is closed."""
+        """Calls ``call`` with the listener, unless the session is closed."""
         if not self._closed:
             call(self._listener)
 

@@ -106,7 +106,8 @@ class SessionThread(ABC):
         self._post(_answer, self._started, None)
 
     def _take_commands(self) -> list[Command]:
-        """Returns the commands to run, including those of an earlier turn that failed."""
+        """Returns the commands to run, including those of an earlier turn that failed. Answers False to those whose
+        deliveries are lost, and leaves them out."""
         for command in self.commands.take():
             if command.generation in (None, self._generation):
                 self._taken.append(command)
@@ -164,7 +165,8 @@ class SessionThread(ABC):
         return 0.0 if self._taken else min(self._next_work(), self.commands.due())
 
     def _attempt(self) -> None:
-        """Runs ``_work`` once, and sets the backoff if it fails."""
+        """Runs ``_work`` once. Passes one of ``errors`` to ``_failed`` and sets the backoff, which a success
+        resets."""
         try:
             self._work()
         except self.errors as error:

@@ -22,7 +22,8 @@ class Trouble:
 
     def failed(self, why: str, locked: bool = False, reported: bool = False) -> float:
         """Records a failure, and returns the seconds to wait before the retry. Logs ``why`` unless it repeats the
-        last message, or the caller has ``reported`` it already."""
+        last message, or the caller has ``reported`` it already. If the database was only ``locked``, the backoff does
+        not grow, and nothing is logged before ``LOG_LOCKED_AFTER``."""
         now = time.monotonic()
         if self._since is None:
             self._since, self._failures = now, 0

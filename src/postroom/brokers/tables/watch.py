@@ -57,7 +57,8 @@ class Watch(ABC, Generic[C, T]):
 
     @abstractmethod
     def _look(self, new: list[T], heard: Collection[str]) -> float | None:
-        """Polls for the waiting callers. Returns the seconds until the next poll, or None if no caller is waiting."""
+        """Polls the database for the waiting callers. ``new`` has the items added since the last call, and ``heard``
+        the latest notifications. Returns the seconds until the next poll, or None if no caller is waiting."""
 
     def _rest(self) -> None:
         """Disconnects. Called when the thread has been idle for a while, and on ``close``."""
@@ -83,6 +84,7 @@ W = TypeVar("W", bound=Watch[Any, Any])
 
 
 def own(watches: dict[int, W], new: Callable[[], W]) -> W:
-    """Returns this process's watch, creating it if necessary. A forked child must not use its parent's."""
+    """Returns this process's watch from ``watches``, which is keyed by process id, creating it with ``new`` if
+    necessary. A forked child must not use its parent's."""
     pid = os.getpid()
     return watches.get(pid) or watches.setdefault(pid, new())
