@@ -46,7 +46,7 @@ def per_second(rate: float | None) -> str:
 
 
 def span(seconds: float | None) -> str:
-    """A duration in its two largest units: ``12 s``, ``3 min 5 s``, ``2 d 4 h``."""
+    """Formats a duration in its two largest units: ``40 ms``, ``12 s``, ``3 min 5 s``, ``2 d 4 h``."""
     if seconds is None:
         return UNKNOWN
     if seconds < 1:
@@ -77,7 +77,8 @@ def _number(value: float) -> str:
 
 
 def moment(seconds: float | None, zone: bool = False) -> str:
-    """Seconds since the epoch as local time. ``zone``: with the name of its time zone."""
+    """Formats seconds since the epoch as local time, with the time zone's name if ``zone`` is true. Returns
+    ``UNKNOWN`` for None or a value out of range."""
     if seconds is None:
         return UNKNOWN
     try:
@@ -105,5 +106,5 @@ def payload_fields(message: Message) -> dict[str, Any]:
 
 
 def clipped(text: str, width: int | None) -> str:
-    """At most ``width`` characters of the text; None means all."""
+    """Truncates the text to ``width`` characters, the last of which is then an ellipsis. None means no limit."""
     return text if width is None or len(text) <= width else text[: max(width - 1, 0)] + "…"

@@ -46,7 +46,8 @@ def trimmed(text: str) -> str:
 
 
 def unquoted(text: str) -> str:
-    """Like ``trimmed``, but also removes surrounding quotes, which ``docker run --env-file`` leaves in a value."""
+    """Returns the text ``trimmed`` and without surrounding quotes, which ``docker run --env-file`` leaves in a
+    value."""
     text = trimmed(text)
     while len(text) > 1 and text[0] + text[-1] in _QUOTES:
         text = trimmed(text[1:-1])
@@ -54,7 +55,7 @@ def unquoted(text: str) -> str:
 
 
 def bare_url(text: str) -> str:
-    """Like ``unquoted``, but also removes ``NAME=`` or ``psql`` before a URL, and writes its scheme in lower case."""
+    """Returns the URL ``unquoted``, without a leading ``NAME=`` or ``psql``, and with its scheme in lower case."""
     text = unquoted(text)
     while ("=" in text or ": " in text or "psql" in text) and (before := re.match(_BEFORE_URL, text)):
         text = unquoted(text[before.end() :])
@@ -63,8 +64,8 @@ def bare_url(text: str) -> str:
 
 
 def as_text(url: object, name: str) -> str:
-    """Returns the setting ``name`` as text, with its password. It may also be a URL of SQLAlchemy or pydantic. Raises
-    SettingsError."""
+    """Returns ``url``, a string or a URL object of SQLAlchemy or pydantic, as text with its password. Raises
+    SettingsError for SQLAlchemy's URL of an SQLite database, and for other types. ``name`` is the setting's name."""
     if hasattr(url, "render_as_string"):
         text = str(url.render_as_string(hide_password=False))
         if text.startswith("sqlite"):
@@ -149,7 +150,8 @@ def _of_sqlite(url: str, base: str) -> str:
 
 
 def _with_all_hosts(scheme: str, rest: str) -> str:
-    """Turns Celery's list ``amqp://a/prod;amqp://b/prod`` into ``a,b/prod``. ``rest`` follows the first scheme."""
+    """Merges Celery's list ``amqp://a/prod;amqp://b/prod`` into ``a,b/prod``. ``rest`` follows the first scheme.
+    Raises SettingsError if the URLs differ in more than their hosts."""
     first, *others = re.split(r"\s*[;,]\s*(?:py)?(amqps?|postgres|postgresql)://", rest)
     hosts, settings = [], set()
     for its_scheme, each in zip([scheme, *others[::2]], [first, *others[1::2]], strict=True):

@@ -56,7 +56,7 @@ class Problem(Struct, frozen=True):
 
     @property
     def alerts(self) -> bool:
-        """Whether people should be told if the problem lasts for longer than a restart takes."""
+        """Whether the problem sends an alert if it lasts, which it does unless its state is ``EXPECTED``."""
         return self.state not in EXPECTED
 
     @property
@@ -79,6 +79,7 @@ class Problem(Struct, frozen=True):
 
 
 def with_errors(problem: Problem, errors: Mapping[str, int]) -> Problem:
-    """Returns the problem with these errors, which are counted by their ``signature``."""
+    """Returns a copy of the problem with the most frequent errors in ``errors`` and ``error``. The argument maps each
+    error's ``signature`` to its count."""
     frequent = tuple(clipped(first_line(error), 300) for error, _ in Counter(errors).most_common(MAX_ERRORS) if error)
     return structs.replace(problem, error=frequent[0] if frequent else "", errors=frequent)

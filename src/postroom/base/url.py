@@ -113,7 +113,7 @@ def masked(text: str) -> str:
 
 
 def masked_url(value: str) -> str:
-    """Like ``masked``, for a value that should be a URL. Any other value is hidden whole: it may be a password."""
+    """Returns a URL with its passwords masked, or ``***`` for any other value, which may be a password."""
     return masked(value) if re.match(r"(?:jdbc:)?[A-Za-z][\w+.-]*://|(?:amqp|postgres|http)\w*:", value) else "***"
 
 
@@ -144,8 +144,8 @@ def _wrong_ports(text: str, start: int) -> list[int]:
 
 
 def in_namespace(url: str, namespace: str) -> str:
-    """Adds a namespace to a broker's URL, unless it has one: to the file's name on SQLite, and elsewhere as an
-    option."""
+    """Returns a broker's URL with the namespace added, unless it has one: to the file's name on SQLite, and elsewhere
+    as an option. A ``memory://`` URL is unchanged."""
     scheme, _, rest = url.partition("://")
     if not namespace or scheme == "memory":
         return url
@@ -166,7 +166,8 @@ def namespace_of(url: str) -> str:
 
 
 def checked_namespace(namespace: object, source: str) -> str:
-    """Returns the namespace, or raises SettingsError if it is invalid."""
+    """Returns the namespace, which may be empty. Raises SettingsError, naming its ``source``, unless it is a string
+    of up to 40 letters, digits, hyphens and underscores."""
     text = namespace if isinstance(namespace, str) else " "
     if text and not (len(text) <= 40 and text.isascii() and text.replace("-", "").replace("_", "").isalnum()):
         raise SettingsError(f"namespace from {source} is {namespace!r}: give up to 40 letters, digits, - and _")

@@ -83,7 +83,8 @@ def is_in_transaction(connection: Any) -> bool | None:
 
 
 def set_for_now(connection: Any, attributes: dict[str, Any]) -> Callable[[], None]:
-    """Sets those attributes that this driver's connection has. Returns a function that undoes it."""
+    """Sets each of the ``attributes`` that the connection has, and skips the others. Returns a function that restores
+    the previous values."""
     before = {name: getattr(connection, name) for name in attributes if hasattr(connection, name)}
     for name in before:
         setattr(connection, name, attributes[name])

@@ -27,8 +27,11 @@ _COPYING: Final = (3, 4, 8)  # libpq's PGRES_COPY_OUT, PGRES_COPY_IN and PGRES_C
 
 
 def check_client(connection: Any, backend_pid: int) -> None:
-    """Runs ``CHECK_CLIENT`` on a DB-API connection that is outside a transaction. Behind a pooler, whose sessions
-    serve other clients too, it sets nothing: a pooler tells its clients a process id of its own invention."""
+    """Makes PostgreSQL end this DB-API connection's statements if the client disappears. Commits, so call it outside
+    a transaction. Ignores all errors.
+
+    ``backend_pid`` is the server's process id as the driver reports it. A pooler reports an invented one, and then
+    nothing is set, because its sessions serve other clients too."""
     # Whatever is wrong with the connection, the application's next statement reports it in the usual way.
     with suppress(Exception), closing(connection.cursor()) as cursor:
         try:
@@ -44,7 +47,8 @@ class DriverConnection:
         self._connection = connection
 
     def may_be_busy(self, is_own_thread: bool) -> bool:
-        """Returns False if no statement is running. ``is_own_thread``: the caller is the thread that uses it."""
+        """Returns whether a statement may be running. ``is_own_thread`` is true if the caller is the thread that uses
+        the connection."""
         return True
 
     def cancel(self) -> Callable[[], None] | None:
@@ -52,7 +56,8 @@ class DriverConnection:
         raise NotImplementedError
 
     def discard_results(self, until: float) -> None:
-        """Reads the answer to a cancelled statement, for which the calling thread will no longer wait."""
+        """Reads and discards the results of a cancelled statement, if the driver needs that. Gives up at the
+        monotonic time ``until``."""
 
 
 class PostgreSQL(DriverConnection):
@@ -122,7 +127,8 @@ class MariaDB(DriverConnection):
         return partial(self._kill, session() if callable(session) else session)
 
     def _kill(self, session: int) -> None:
-        """Asks the server whether a statement is running, because the drivers do not tell."""
+        """Kills the statement that the server's ``session`` is running, if any, through a second connection. It asks
+        the server whether there is one, because the drivers do not tell."""
         with self._connect() as other, closing(other.cursor()) as cursor:
             cursor.execute(f"{_IS_RUNNING} AND id = {session:d}")
             if cursor.fetchall():

@@ -67,7 +67,8 @@ class ResultsThread:
             sleep(LOCK_RETRY_INTERVAL)
 
     async def call_async(self, statement: str, values: Sequence[Any], changes: bool) -> Any:
-        """Runs a statement without occupying a thread of the caller's. The caller must limit how long it waits."""
+        """Runs a statement and returns its rows, or their number if it ``changes`` rows. Retries while a row is
+        locked, and blocks no thread of the caller's. The caller must limit how long it waits. Raises BrokerError."""
         import asyncio
 
         loop, answered = asyncio.get_running_loop(), asyncio.Event()

@@ -65,8 +65,12 @@ def causes(
     minutes: Sequence[Minute],
     now: float,
 ) -> Causes:
-    """Explains a backlog. ``reports`` are those of the consumers that are not stopping, and must not be empty.
-    ``keys`` are samples of the waiting events. ``minutes`` are those with consumed events, oldest first."""
+    """Returns when a backlog began, its rates, and its causes: a flood of one key, slower events, fewer consumers or
+    more events than usual.
+
+    ``ready`` is the number of events in the broker's queue, and ``oldest`` the age of the oldest. ``reports`` are
+    those of the consumers that are not stopping, and must not be empty. ``keys`` are samples of the waiting events.
+    ``minutes`` are those with consumed events, oldest first."""
     emptied = [report.emptied for report in reports if report.emptied is not None]
     lasted = max(min(emptied) if emptied else max(report.up for report in reports), oldest or 0.0, 1.0)
     finishing = sum(report.rate for report in reports)
@@ -86,7 +90,8 @@ def causes(
 
 
 def slowdown(minutes: Sequence[Minute], mean: float, release: str) -> Slowdown | None:
-    """Compares the current ``mean`` run time with that before it rose. ``release`` is the one that runs now."""
+    """Returns the slowdown if the current ``mean`` run time is at least ``SLOWER`` times what was usual before it
+    rose. Returns None otherwise, or if too few events ran before. ``release`` is the one that runs now."""
     before, slow = _split(minutes, mean)
     if sum(minute.consumed for minute in before) < MIN_SAMPLE:
         return None
@@ -99,8 +104,9 @@ def slowdown(minutes: Sequence[Minute], mean: float, release: str) -> Slowdown |
 
 
 def much_slower(minutes: Sequence[Minute], mean: float | None, now: float) -> Slowdown | None:
-    """Returns a slowdown that is a problem in itself: events are ten times as slow, as they have never been.
-    ``mean`` is the run time that the consumers report now, which tells of a recovery before the minutes do."""
+    """Returns a slowdown that is a problem even without a backlog, or None: recent events are ten times as slow as
+    usual, and were hardly ever that slow before. ``mean`` is the run time that the consumers report now, which shows
+    a recovery before the minutes do."""
     if not minutes or now - minutes[-1].began > RECENT or minutes[-1].mean < SLOW:
         return None
     latest = minutes[-1]
@@ -131,7 +137,7 @@ def _events(minutes: Sequence[Minute]) -> int:
 
 
 def _median(minutes: Sequence[Minute]) -> float:
-    """Returns the mean run time of the median event's minute."""
+    """Returns the median of the minutes' mean run times, weighted by their numbers of events."""
     ordered, half = sorted(minutes, key=lambda minute: minute.mean), _events(minutes) / 2
     totals = accumulate(minute.consumed for minute in ordered)
     return next(minute.mean for minute, total in zip(ordered, totals, strict=True) if total >= half)

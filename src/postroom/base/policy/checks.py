@@ -109,13 +109,13 @@ def consumers(seen: Seen) -> Judgement:
 
 
 def abandoned(ready: int, oldest: float | None, consumers: int, paused: bool) -> bool:
-    """Returns whether old events wait in a queue that nobody consumes. ``oldest`` is the age of the oldest one. If
-    the broker does not know it, every event counts as old."""
+    """Returns whether old events wait in a queue that is not paused and has no consumer. ``oldest`` is the age of the
+    oldest one. If the broker does not know it, every event counts as old."""
     return ready > 0 and consumers == 0 and not paused and (oldest is None or oldest > ABANDONED)
 
 
 def letters(seen: Seen, bounds: Bounds) -> Judgement:
-    """Checks that the queue does not have too many dead letters."""
+    """Returns a warning if the queue has more than ``bounds.dead`` dead letters, and otherwise FINE."""
     level, state = (
         (Level.WARNING, CheckState.DEAD_LETTERS) if seen.dead > bounds.dead else (Level.OK, CheckState.FINE)
     )
@@ -123,7 +123,8 @@ def letters(seen: Seen, bounds: Bounds) -> Judgement:
 
 
 def waiting(seen: Seen, bounds: Bounds) -> Judgement:
-    """Checks that the queue's backlog will be drained soon."""
+    """Judges whether the queue's backlog will be drained within ``bounds``. A queue that is paused, failing, stuck or
+    without consumers, or whose consumers do not answer, gets that state instead."""
     events = backlog(seen.ready, seen.reports)
     if seen.paused:
         return Judgement(Level.WARNING if events else Level.OK, CheckState.PAUSED)
@@ -158,7 +159,8 @@ def waiting(seen: Seen, bounds: Bounds) -> Judgement:
 
 
 def working(seen: Seen, bounds: Bounds) -> Judgement:
-    """Checks that the consumers answer and make progress. An idle consumer of an empty queue is fine."""
+    """Judges whether the queue's consumers answer and make progress. Also warns of a pause, a long-running event and
+    consumers of different projects. An idle consumer of an empty queue is fine."""
     if seen.paused:
         return Judgement(Level.WARNING, CheckState.PAUSED)
     if _deserted(seen):
@@ -181,7 +183,8 @@ def working(seen: Seen, bounds: Bounds) -> Judgement:
 
 
 def failing(seen: Seen) -> Judgement | None:
-    """Returns FAILING if every event fails, else None. A few failures only warn: the events may be bad."""
+    """Returns FAILING if every event fails, unless the failed events are gone, and otherwise None. Fewer than
+    ``MANY`` failed events only warn, because the events themselves may be bad."""
     failures = always_failing([report.failures for report in seen.reports])
     if are_gone(failures, seen):
         return None
@@ -218,9 +221,9 @@ def long_after(limit: float | None, mean: float | None) -> float:
 
 
 def outbox(age: float | None, relays: int | None, late: tuple[float, float]) -> Judgement:
-    """Checks that events leave an outbox promptly, however many there are. ``age`` is the seconds that the oldest has
-    waited, or None if it is empty. ``relays`` is the number of running relays, or None if none is needed. ``late`` is
-    the (warning, critical) threshold for ``age``."""
+    """Judges whether an outbox has a relay, and whether events leave it promptly, however many there are. ``age`` is
+    the seconds that the oldest has waited, or None if it is empty. ``relays`` is the number of running relays, or
+    None if none is needed. ``late`` is the (warning, critical) threshold for ``age``."""
     warn, critical = late
     waited = age or 0.0
     if relays == 0:
@@ -262,7 +265,7 @@ def _fine(seen: Seen, seconds: float | None = None) -> Judgement:
 
 
 def _unconsumed(seen: Seen) -> Judgement:
-    """Explains why a queue is not consumed: it has no consumer, or one that is starting, stopping or broken."""
+    """Judges a queue without an active consumer: its consumers are broken, starting, stopping or absent."""
     if any(report.problem for report in seen.reports):
         return Judgement(Level.CRITICAL, CheckState.NOT_CONSUMING)
     if seen.reports:

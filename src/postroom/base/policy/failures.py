@@ -174,7 +174,8 @@ def together(reports: Sequence[FailureReport]) -> RecentAttempts:
 
 
 def often_failing(recent: RecentAttempts) -> bool:
-    """Returns whether a high share of attempts fail, while others succeed."""
+    """Returns whether a high share of attempts fail, for enough different events, while others succeed. Returns False
+    once the worker has recovered."""
     if recent.quiet > RECOVERED_AFTER or recent.streak >= RECOVERED_BY or not recent.consumed:
         return False
     is_high = recent.failed >= OFTEN * (recent.consumed + recent.failed)

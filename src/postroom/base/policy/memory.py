@@ -29,7 +29,7 @@ class MemoryTrend:
         """The bytes per second by which the executor keeps growing, or 0."""
 
     def add(self, now: float, size: int) -> None:
-        """Records a sample. Call it once in each ``INTERVAL``."""
+        """Records the resident ``size`` in bytes, and updates ``growth``. Call it once in each ``INTERVAL``."""
         self._sizes.append((now, size))
         self.growth = next(filter(None, (self._growth(*scale) for scale in SCALES)), 0.0)
         if not self.is_rising:
@@ -37,7 +37,7 @@ class MemoryTrend:
 
     @property
     def is_rising(self) -> bool:
-        """Whether ``glimpse`` should be called, many times a second."""
+        """Whether memory keeps growing, or has just grown noticeably. If so, call ``glimpse`` many times a second."""
         minute = self._latest(int(60 / INTERVAL))
         return bool(self.growth) or (len(minute) > 6 and minute[-1][1] - minute[len(minute) // 2][1] > RISING / 2)
 

@@ -113,12 +113,14 @@ def complete(reports: Sequence[WorkerReport], expected: Mapping[str, int]) -> bo
 
 
 def busiest(keys: Counter[str]) -> KeyShare | None:
-    """Returns the most frequent of these keys. The empty key stands for events that have none."""
+    """Returns the most frequent key with its share, or None if there is no key or the empty key, which stands for
+    events without one, is the most frequent."""
     return next((KeyShare(key, events, keys.total()) for key, events in keys.most_common(1) if key), None)
 
 
 def stranger(reports: Sequence[WorkerReport], project: Collection[str]) -> WorkerReport | None:
-    """Returns the report of a consumer that belongs to another project, if there is one."""
+    """Returns the first report whose project has no name in common with ``project``, or None. An empty project is
+    unknown, and is never taken for another one."""
     others = (report for report in reports if report.project and project)
     return next((report for report in others if set(project).isdisjoint(report.project)), None)
 

@@ -165,8 +165,8 @@ def _until_newer_code(message: Message, error: str, limits: Limits, moment: Mome
 
 
 def _again(message: Message, headers: Headers, delay: float, limits: Limits, moment: Moment) -> Verdict:
-    """Returns the verdict for a retry. An ordered event is retried in place, for at most 10 minutes, and keeps its
-    generation because no copy is made."""
+    """Returns the verdict to retry the event with these headers after ``delay`` seconds. An ordered event is retried
+    in place, and keeps its generation because no copy is made. It is buried after 10 minutes of such retries."""
     if not limits.in_place:
         return Reschedule(headers, delay)
     since = h.moment(message.headers, h.HELD) or h.moment(headers, h.HELD) or moment.now
@@ -186,8 +186,9 @@ def _cleared(headers: Headers) -> Headers:
 
 
 def after_crash(message: Message, how: str, limits: Limits, moment: Moment) -> Verdict:
-    """Returns the verdict for an event that killed its executor. A crash also counts as a failed attempt. ``how``
-    completes the sentence "its executor …", as in "was killed by signal SIGSEGV"."""
+    """Returns the verdict for an event that killed its executor: a retry with backoff, or a burial at ``max_crashes``
+    or ``max_attempts``. A crash also counts as a failed attempt. ``how`` completes the sentence "its executor …", as
+    in "was killed by signal SIGSEGV"."""
     headers = message.headers
     attempts = h.number(headers, h.ATTEMPTS) + 1
     crashes = h.number(headers, h.CRASHES) + 1
@@ -213,7 +214,7 @@ def _of_same_generation(message: Message, headers: Headers) -> Headers:
 
 
 def too_large(message: Message, most: int, moment: Moment) -> Verdict:
-    """Returns the verdict for a body of more than ``most`` bytes."""
+    """Returns the verdict that buries an event because its body has more than ``most`` bytes."""
     size = len(message.body)
     return buried(message.headers, f"it is {size} bytes, the queue's max_bytes is {most}", "", moment)
 
@@ -230,15 +231,15 @@ def buried(headers: Headers, reason: str, traceback: str, moment: Moment) -> Bur
 
 
 def burial_postponed(burial: Bury, now: float) -> Reschedule:
-    """Returns the verdict for an event whose burial could not be recorded. It waits for as long as it has waited so
-    far, within ``BURIAL_BACKOFF``."""
+    """Returns the verdict that reschedules an event whose burial could not be recorded, marked as ``BURYING``. The
+    delay is the time since the first try, within ``BURIAL_BACKOFF``."""
     waited = now - (h.moment(burial.headers, h.DIED) or now)
     least, most = BURIAL_BACKOFF
     return Reschedule(h.rescheduled(burial.headers, burying=True), min(max(least, waited), most))
 
 
 def burial_resumed(headers: Headers) -> Bury:
-    """Returns the verdict for an event that has returned after ``burial_postponed``."""
+    """Returns the verdict that buries an event which has returned after ``burial_postponed``."""
     return Bury({name: value for name, value in headers.items() if name != h.BURYING})
 
 
@@ -258,5 +259,5 @@ def reply_to_failure(kind: FailureKind, error: str, verdict: Verdict) -> Reply |
 
 
 def reply_to_burial(name: str, verdict: Verdict) -> Reply | None:
-    """Returns the error reply for a request that is buried without an outcome, or None if it is not buried."""
+    """Returns an error reply with this ``name`` and the burial's reason, or None if the verdict is no burial."""
     return of_error(name, h.text(verdict.headers, h.REASON)) if isinstance(verdict, Bury) else None

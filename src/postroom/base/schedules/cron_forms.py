@@ -65,7 +65,8 @@ def standard(expression: str) -> str:
 
 
 def _unwrapped(term: str, place: int) -> str:
-    """Returns a range that wraps around, such as ``fri-mon`` or ``22-2``, as a list. Other terms are unchanged."""
+    """Returns a range that wraps around, such as ``fri-mon`` or ``22-2``, as a comma-separated list. Other terms are
+    unchanged. ``place`` is the field's index, from 0 for the second to 5 for the weekday."""
     found = _RANGE.fullmatch(term)
     if found is None:
         return term

@@ -78,7 +78,8 @@ class Schedule(Struct, frozen=True):
         return in_time or ([] if self.missed == "none" else times[-1:])
 
     def has_replaced(self, due: datetime, now: datetime) -> bool:
-        """Returns whether ``due`` is one of this schedule's times that is missed, and a later one has come."""
+        """Returns whether ``due`` is a time of this schedule that is more than ``MISSED_AFTER`` overdue, and the next
+        time has come too."""
         overdue = (now - due).total_seconds() > MISSED_AFTER
         return overdue and self.after(due - timedelta(microseconds=1)) == due and self.after(due) <= now
 
@@ -135,7 +136,8 @@ def zone(name: str) -> tzinfo:
 
 
 def _checked(given: Schedule) -> Schedule:
-    """Returns the schedule with its expression in the standard form. Raises DeclarationError."""
+    """Validates the schedule's expression and time zone, and returns the schedule with the expression in the standard
+    form. Raises DeclarationError, also if the schedule is never due."""
     from cronsim import CronSimError
 
     from .cron_forms import standard

@@ -61,8 +61,8 @@ def without_metadata(hint: Any) -> Any:
 
 
 def name_after(worker: Any, function: Callable[..., Any]) -> None:
-    """Gives a generated worker the name of the application's function. Unlike ``functools.wraps``, it leaves the
-    worker's own signature, from which its payload is read."""
+    """Copies the module, name and docstring of the application's function to a generated worker. Unlike
+    ``functools.wraps``, it leaves the worker's own signature, from which its payload is read."""
     for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
         setattr(worker, attribute, getattr(function, attribute))
 

@@ -17,7 +17,8 @@ Page = Callable[[], Awaitable[tuple[int, str]]]
 
 
 async def serve(address: tuple[str, int], pages: Mapping[str, Page], kind: str = "text/plain") -> asyncio.Server:
-    """Answers ``GET`` of the paths in ``pages``. Raises SettingsError if it cannot listen at this host and port."""
+    """Starts and returns a server that answers ``GET`` and ``HEAD`` of the paths in ``pages``, with the content type
+    ``kind``. Raises SettingsError if it cannot listen at this host and port."""
     open_now: dict[asyncio.Task[None], None] = {}  # the oldest first
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

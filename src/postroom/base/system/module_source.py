@@ -95,8 +95,9 @@ class Module:
         return any(each._may_declare() and any(each.declarations(DECLARATIONS)) for each in imported)
 
     def declarations(self, kinds: frozenset[str]) -> Iterator[tuple[str, int]]:
-        """Yields the name and line of what this module declares with these functions when it is imported. The name is
-        empty for a call that is not written as a decorator, and may only prepare one."""
+        """Yields the name and line of what this module declares, when it is imported, with one of Postroom's
+        functions named in ``kinds``. The name is empty for a call that is not written as a decorator, and may only
+        prepare one."""
         search = _Search(kinds, self)
         for node in _at_import(self._tree.body if self._tree else ()):
             if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
@@ -115,7 +116,8 @@ class Module:
                     yield _dotted(node), node.lineno
 
     def imports(self, in_functions: bool = False) -> Iterator[str]:
-        """Yields the names that this module imports, which may be those of attributes, or ``ANY_MODULE``."""
+        """Yields the dotted names that this module imports when it is loaded, or with ``in_functions`` anywhere. They
+        include attributes, strings passed to functions such as ``import_module``, and ``ANY_MODULE``."""
         if self._tree is None:
             return
         for node in ast.walk(self._tree) if in_functions else _at_import(self._tree.body):
@@ -143,7 +145,8 @@ class Module:
         return ".".join(filter(None, (*parts[: -node.level], node.module)))
 
     def follow(self, name: str) -> "Module | None":
-        """Returns a module of this module's own package or of the project. Libraries are not read."""
+        """Returns the module with this full name, or None if it is missing or belongs to a library other than this
+        module's own package."""
         top = name.partition(".")[0]
         package = self._sources.find(top)
         if package is None or (is_library(package.file) and top != self.name.partition(".")[0]):
@@ -159,7 +162,8 @@ class Module:
         return filter(None, (self._sources.find(f"{self.name}.{name}") for name in sorted(names)))
 
     def _is_test(self) -> bool:
-        """A name such as ``ab_tests`` or ``test_connection`` is not enough, because a module of jobs may have it."""
+        """Returns whether this module or package holds tests. One with a name such as ``ab_tests`` or
+        ``test_connection`` counts only if its source shows tests, because a module of jobs may have such a name."""
         name = self.name.rpartition(".")[2]
         if name in ("conftest", "test", "tests"):
             return True
@@ -172,14 +176,14 @@ class Module:
         return bool(tests and tests.difference(name for name, _ in self.declarations(WORKERS)))
 
     def _is_migrations(self) -> bool:
-        """Django's migrations are numbered, and Alembic's have an ``env.py``."""
+        """Returns whether this is a package ``migrations`` with Django's numbered modules or Alembic's ``env.py``."""
         return self.name.endswith(".migrations") and any(
             re.fullmatch(r"\d.*|env", each.name) for each in pkgutil.iter_modules(self.folders)
         )
 
     def _may_declare(self) -> bool:
-        """Looks only at the imports, the decorators and the calls outside functions and classes, because parsing the
-        whole module would delay the start."""
+        """Returns whether the module mentions Postroom, or has a decorator or a top-level call that leads to one of
+        ``DECLARATIONS``. It searches the text, because parsing every module would delay the start."""
         if "postroom" in self.text and self._tree is not None:
             return True
         search = _Search(DECLARATIONS, self)
@@ -206,9 +210,11 @@ class _Search:
         self._found: dict[tuple[str, str, bool], bool] = {}
 
     def finds(self, module: Module, name: str, decorates: bool) -> bool:
-        """Returns whether the dotted name means such a function in the module. A function that uses one counts if it
-        ``decorates``, or if it is in the first module. Any other may be an application factory, so it counts only
-        if it returns what it has declared."""
+        """Returns whether the dotted name in the module resolves to one of ``kinds``, or to a wrapper of one.
+
+        A function that uses one is a wrapper if the name is used as a decorator (``decorates``), or if it is in the
+        module where the search began. Any other may be an application factory, so it counts only if it returns what
+        it has declared."""
         key, variable = (module.name, name, decorates), (module.name, name.partition(".")[0])
         if name and key not in self._found and variable not in self._open:
             self._open.add(variable)

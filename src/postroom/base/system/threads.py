@@ -88,7 +88,8 @@ _thread_local: Final = _original(_thread, "_local")()
 
 
 def refuse_on_a_loop(name: str, twin: str) -> None:
-    """Raises PostroomError if an event loop runs on this thread. The message recommends awaiting ``twin`` instead."""
+    """Raises PostroomError if an event loop runs on this thread, unless it is a service thread. The message names the
+    blocking function ``name``, and recommends its async variant ``twin``."""
     # This avoids importing asyncio. Another thread may have imported only part of it, and then no loop runs.
     running_loop = getattr(sys.modules.get("asyncio"), "_get_running_loop", None)
     if running_loop is not None and running_loop() is not None and not serving():
@@ -230,7 +231,8 @@ class ServiceThread(Generic[T]):
         self._states: dict[int, _ProcessState[T]] = {}
 
     def put(self, item: T) -> None:
-        """Queues an item without waiting. During interpreter shutdown, the work is done on the calling thread."""
+        """Queues an item, and starts the thread if it is not running. If no thread can start, as during interpreter
+        shutdown, the work is done on the calling thread."""
         pid = os.getpid()
         state = self._states.get(pid) or self._states.setdefault(pid, _ProcessState())
         state.waiting.put(item)

@@ -118,28 +118,31 @@ FLAGS: Final = _by_guess(
 
 
 def no_method(job: str, method: str) -> str:
-    """Returns the error for one of ``METHODS``."""
+    """Returns the error message for calling one of ``METHODS`` on ``job``, with what to write instead."""
     return f"{job} has no method {method}: write {METHODS[method].format(job=job)}"
 
 
 def spelling_of_option(name: str) -> str | None:
-    """Returns how and where we write this option, if it is a known guess. Those of arq begin with an underscore."""
+    """Returns what to write in Postroom for a guessed option, such as ``@job(timeout=…)``, or None if the guess is
+    unknown. Ignores a leading underscore, which arq's options have."""
     return OPTIONS.get(name.removeprefix("_"))
 
 
 def our_option(name: str) -> str | None:
-    """Returns the name of our option, if one option is all that this guess needs."""
+    """Returns the name of Postroom's option for a guessed one, or None if there is no single equivalent."""
     found = re.fullmatch(r"@?\w+\((\w+)=[^(]+\)", spelling_of_option(name) or "")
     return found[1] if found else None
 
 
 def caveat(name: str) -> str:
-    """Returns a clause to follow our option if it needs another number than this guess, or an empty string."""
+    """Returns a clause that says that ``max_attempts`` includes the first attempt if the guessed option counts
+    retries, and otherwise an empty string."""
     return ", which counts the first attempt too" if name in ("retry", "retries", "max_retries") else ""
 
 
 def option_hint(name: str, known: Collection[str]) -> str:
-    """Returns the end of the error for an option that is not among those ``known`` in its place."""
+    """Returns the end of the error message for an unknown option: Postroom's equivalent, or a similar name among
+    ``known``, the options that are valid in its place."""
     ours, spelling = our_option(name), spelling_of_option(name)
     if ours == "queue":
         return f": write {spelling}. Jobs that share a Queue(…, rate=…) share its rate"
@@ -149,14 +152,15 @@ def option_hint(name: str, known: Collection[str]) -> str:
 
 
 def argument_hint(names: Iterable[str]) -> str:
-    """Returns the end of the error for keyword arguments of ``enqueue`` that the function does not have."""
+    """Returns the end of the error message for unknown keyword arguments of ``enqueue``: what to write for each that
+    is one of ``OPTIONS``."""
     return "".join(
         f"; for {name}=, write {ours}{caveat(name)}" for name in names if (ours := spelling_of_option(name))
     )
 
 
 def command_hint(word: str, known: Collection[str]) -> str:
-    """Returns the end of the error for an unknown command."""
+    """Returns the end of the error for an unknown command: Postroom's equivalent, or a similar ``known`` one."""
     return f": write {COMMANDS[word]}" if word in COMMANDS else did_you_mean(word.replace("-", "_"), list(known))
 
 

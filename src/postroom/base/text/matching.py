@@ -47,7 +47,7 @@ class Value:
         return self._in_text.search(text) is not None
 
     def in_traceback(self, text: str) -> bool:
-        """Searches the messages of a traceback, but not its line numbers and source code."""
+        """Returns whether the value occurs in a traceback's messages, ignoring files, line numbers and source."""
         return self.in_text(text) and self.in_text(_FRAME.sub("", text))
 
     def in_field(self, name: str, text: str) -> bool:
@@ -56,7 +56,7 @@ class Value:
         return self.in_text(text) or self._at(path, text)
 
     def in_json(self, body: bytes) -> bool:
-        """Searches a payload. One that is not JSON is searched as text."""
+        """Returns whether the value occurs in a JSON body's keys or values. Other bodies are searched as text."""
         if self.clue.encode() not in body.lower() and b"\\u" not in body:
             return False
         try:

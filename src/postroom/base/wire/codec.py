@@ -43,12 +43,13 @@ def _plain(value: Any) -> Any:
 
 
 def with_models(value: Any) -> Any:
-    """Converts like ``_plain``, and also converts a pydantic model."""
+    """Converts a pydantic model to raw JSON for msgspec's encoder, and any other value as ``_plain`` does."""
     return msgspec.Raw(Codec(type(value))._dump(value)) if is_pydantic(type(value)) else _plain(value)
 
 
 def _with_pydantic_types(value: Any) -> Any:
-    """Converts like ``with_models``, and also converts other types that pydantic knows, such as URLs and paths."""
+    """Converts a value as ``with_models`` does, or else as pydantic does, which knows URLs and paths. Raises
+    TypeError for secrets, iterators and unknown types."""
     try:
         return with_models(value)
     except _NotJson:
@@ -147,7 +148,8 @@ class Codec(Generic[P]):
             raise self._mismatch(error) from None
 
     def _mismatch(self, error: Exception) -> BadBody:
-        """Returns an error without the payload's values. Do not chain it, because the original error shows them."""
+        """Returns a BadBody that describes a decoding error without the payload's values. Do not chain it, because
+        the original error shows them."""
         if isinstance(error, RecursionError):
             return BadBody(f"it {TOO_DEEP}")
         if not hasattr(error, "error_count"):
@@ -156,7 +158,8 @@ class Codec(Generic[P]):
         return BadBody(mismatch.of_pydantic(error, schema))
 
     def _dump(self, payload: Any) -> bytes:
-        """Returns the JSON of a pydantic model. Raises BadBody if ``decode`` would refuse it."""
+        """Returns the JSON of a pydantic model, preferring a form that decodes to an equal model. Raises BadBody if
+        ``decode`` would refuse every form."""
         first: bytes | None = None
         # First as pydantic writes it by default, because other programs may read the computed fields. Last with the
         # aliases, for pydantic before 2.11.
@@ -175,8 +178,9 @@ class Codec(Generic[P]):
 
 
 def _as_declared(sent: Any, arriving: Any) -> Any:
-    """Returns the payload without the fields that subclasses add to its models. The worker would not get them, and
-    they may be secret, like the password that a ``UserCreate`` adds to a ``UserBase``."""
+    """Returns the payload ``sent`` without the fields that subclasses add to its models. ``arriving`` is the same
+    payload after decoding. The worker would not get those fields, and they may be secret, like the password that a
+    ``UserCreate`` adds to a ``UserBase``."""
     if isinstance(sent, dict) and isinstance(arriving, dict):
         return {key: _as_declared(each, arriving.get(key)) for key, each in sent.items()}
     if isinstance(sent, list | tuple) and isinstance(arriving, list | tuple) and len(sent) == len(arriving):

@@ -76,7 +76,7 @@ def number(headers: Mapping[str, Header], name: str, default: int = 0) -> int:
 
 
 def moment(headers: Mapping[str, Header], name: str) -> float | None:
-    """Returns a header as seconds since the epoch, or None."""
+    """Returns a numeric header, usually a time, as a float. Returns None if it is missing, no number or too large."""
     value = headers.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -157,8 +157,8 @@ def rescheduled(headers: Mapping[str, Header], **changes: Header) -> Headers:
 
 
 def was_rescheduled(headers: Mapping[str, Header]) -> bool:
-    """Whether a delayed event has failed, or was postponed by its queue's limits. Otherwise it was published with a
-    delay."""
+    """Returns whether a delayed event has failed, or was postponed by its queue's limits. Otherwise it was published
+    with a delay."""
     return number(headers, ATTEMPTS) > 0 or number(headers, PUT_OFF) > 0
 
 

@@ -75,8 +75,8 @@ def new_ids(count: int) -> list[str]:
 
 
 def id_for_job(job: str, event_id: str) -> str:
-    """Returns an id as a shared queue has it for this job: ``order-7@charge``. So its jobs never have an id in
-    common. An id that has this form already stays as it is, and so does any id if ``job`` is empty."""
+    """Returns the id with the job's name appended, as in ``order-7@charge``, so that the jobs of a shared queue never
+    have an id in common. The id is unchanged if it has that suffix already, or if ``job`` is empty."""
     if not job or not isinstance(event_id, str) or event_id.endswith(f"@{job}"):
         return event_id  # ``check_id`` and ``may_be_id`` refuse other types
     return f"{event_id}@{job}"

@@ -22,6 +22,6 @@ def _code_of(character: re.Match[str]) -> str:
 
 
 def records_starts(queue: str) -> bool:
-    """Returns whether consumers record the starts of this queue's events. The name says so, because a broker may
-    have to prepare for that in a command that has not imported the application."""
+    """Returns whether consumers record the starts of this queue's events, as they do for Celery's queues. The name
+    decides, because a broker may have to prepare for that in a command that has not imported the application."""
     return queue.startswith((CELERY_PREFIX, BEAT_PREFIX))

@@ -33,7 +33,8 @@ class Entry(Struct, frozen=True):
     message: Message
 
     def decode(self, record: type[T]) -> T | None:
-        """Returns the body as a ``record``, or None for a stream's initial entry and those of foreign programs."""
+        """Decodes the JSON body into the type ``record``. Returns None if it does not fit, as for a stream's initial
+        entry and those of foreign programs."""
         try:
             return msgspec.json.decode(self.message.body, type=record)
         except msgspec.DecodeError:

@@ -34,8 +34,8 @@ def arguments(form: str) -> dict[str, str]:
 
 
 async def form_of(connection: Connection, conflict: DeclarationConflict) -> str:
-    """Returns the form of the queue that has refused Postroom's own declaration with ``conflict``. Raises
-    DeclarationConflict if the queue cannot be adopted, and BrokerError.
+    """Returns ``CLASSIC`` or ``QUORUM``, the form of the queue that has refused Postroom's own declaration with
+    ``conflict``. Raises DeclarationConflict if the queue cannot be adopted, and BrokerError.
 
     AMQP tells a queue's type only in a refusal. That names the first difference, and RabbitMQ compares the type after
     the durability and after the arguments that make a queue drop or reorder events."""

@@ -115,7 +115,7 @@ class RabbitMQBroker(Broker):
         self._publisher.publish(queue, messages, delay, timeout)
 
     def request(self, queue: str, message: Message, timeout: float, reply: Future[Reply]) -> None:
-        """When the connection is lost, ``reply`` gets NoReply."""
+        """Publishes a request. The future ``reply`` gets the reply, or NoReply if the connection is lost."""
         self._requests.request(queue, message, timeout, reply)
 
     def session(self, loop: asyncio.AbstractEventLoop, listener: Listener, name: str) -> Session:
@@ -136,7 +136,8 @@ class RabbitMQBroker(Broker):
         return self._ask_management(lambda management: management.queues()) or []
 
     def all_figures(self, queues: Sequence[str], age: float = 0.0) -> dict[str, Figures | BrokerError]:
-        """Fetches the management API's samples, which are up to 5 seconds old, once for all queues."""
+        """Returns each queue's metrics, or its error. They come from the management API's samples if ``age`` allows 5
+        seconds, and otherwise over AMQP. Only the samples have ``in_hand`` and ``rate``."""
         samples = self._ask_management(lambda management: management.samples()) or {}
         answers: dict[str, Figures | BrokerError] = {}
         if samples and age >= SAMPLE_INTERVAL:
@@ -153,7 +154,8 @@ class RabbitMQBroker(Broker):
         return {queue: answers[queue] for queue in queues}
 
     def ask(self, question: Question, seconds: float, take: AnswerCallback) -> None:
-        """Needs write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""
+        """Broadcasts a question to the consumers, and passes their answers to ``take`` for up to ``seconds``. Needs
+        write permission on ``postroom.control``. Raises MissingQueue if the event's queue does not exist."""
         self._request(notices.ask, question, seconds, take)
 
     def delayed(self, age: float = 0.0) -> int:
@@ -165,14 +167,15 @@ class RabbitMQBroker(Broker):
         return self._request(delayed_events.without_queue, self._reader)
 
     def peek(self, queue: str, limit: int) -> list[Message]:
-        """Consumers cannot get the events during the call, and RabbitMQ counts a redelivery for each."""
+        """Returns the first ``limit`` ready events, urgent ones first, without those in shards. Consumers cannot get
+        the events during the call, and RabbitMQ counts a redelivery for each."""
         return self._request(ready_events.peek, self._reader, queue, limit)
 
     def peek_delayed(self, queue: str, limit: int) -> list[tuple[float, Message]]:
         return self._request(delayed_events.delayed, self._reader, queue)[:limit]
 
     def find(self, queue: str, event_id: str) -> Found | None:
-        """Searches only the delayed events and the dead letters."""
+        """Returns an event's state if it is delayed or a dead letter, else None. Ready events are not searched."""
         delayed = self._request(delayed_events.delayed, self._reader, queue, lambda event: event.id == event_id)
         if delayed:
             seconds, event = delayed[0]
@@ -182,8 +185,11 @@ class RabbitMQBroker(Broker):
         return None if letter is None else Found(EventState.DEAD, letter.headers)
 
     def cancel(self, queue: str, event_id: str, running: bool) -> bool | None:
-        """Searches the delayed events, then asks the consumers. If none has the event, they delete it when it
-        arrives. Needs read permission on the delay queues and write permission on ``postroom.control``."""
+        """Deletes a delayed event, or asks the consumers to cancel it, and returns whether that worked. If no
+        consumer has the event, records its id so that they delete it on arrival, and returns None.
+
+        With ``running``, it also stops a running event. Needs read permission on the delay queues and write
+        permission on ``postroom.control``."""
         if self._request(delayed_events.cancel_delayed, self._reader, queue, event_id):
             return True
         try:
@@ -200,7 +206,8 @@ class RabbitMQBroker(Broker):
         return answer
 
     def cancel_many(self, queue: str, which: Callable[[Message], bool]) -> int:
-        """Reaches the events that ``browse`` shows. Unlike ``cancel``, it knows that they have not run meanwhile."""
+        """Deletes the events that ``which`` selects among the delayed ones and the ready ones that ``browse`` shows,
+        and returns their number. Unlike ``cancel``, it knows that they have not run meanwhile."""
         delayed = self._request(delayed_events.delete_delayed, self._reader, queue, which) if self.delayed() else 0
         return delayed + self._request(ready_events.delete_ready, self._reader, queue, which)
 
@@ -217,7 +224,8 @@ class RabbitMQBroker(Broker):
         self._request(notices.set_paused, queue, paused)
 
     def sweep_dead(self, queue: str, judge: Callable[[Message], SweepAction]) -> dict[SweepAction, int]:
-        """Raises BrokerError if another program keeps reading the same letters."""
+        """Keeps, requeues or drops each dead letter as ``judge`` decides, and returns the number for each action.
+        Raises BrokerError if another program keeps reading the same letters."""
         return self._request(dead_letters.sweep, self._reader, queue, judge)
 
     def risk_of_sweeping(self, queue: str) -> str | None:
@@ -255,7 +263,8 @@ class RabbitMQBroker(Broker):
         self._requests.close()
 
     def _ask_management(self, ask: "Callable[[Management], T]") -> T | None:
-        """Calls ``ask`` with the management API. Returns None if the API is not configured or is unavailable."""
+        """Returns the result of calling ``ask`` with the management API, or None if the API is not configured or
+        fails. A failure is logged, and the API is then not tried for ``MANAGEMENT_RETRY_DELAY`` seconds."""
         if self._management is None or time.monotonic() < self._ask_management_after:
             return None
         try:

@@ -50,7 +50,7 @@ class Seen(Struct, gc=False):
 
     @property
     def early(self) -> float | None:
-        """Its due time, if it has left the delay queues too early."""
+        """The event's due time if it has left the delay queues too early, and otherwise None."""
         return due_times.if_early(self.routing_key, self.properties, self.message)
 
 
@@ -84,7 +84,8 @@ class Browser:
     async def on(
         cls, connection: Connection, queue: str, prefetch: int, start: Start | None = None, no_ack: bool = False
     ) -> "Browser":
-        """Subscribes to the queue. ``start`` is a position in a stream. Raises BrokerError."""
+        """Subscribes to the queue on a new channel, and returns the browser. ``start`` is a position in a stream.
+        Raises BrokerError."""
         channel = await connection.channel()
         browser = cls(channel)
         browser._prefetch = prefetch
@@ -102,7 +103,8 @@ class Browser:
         self._news.set()
 
     async def page(self, limit: int | None = None, timeout: float | None = IDLE_TIMEOUT) -> list[Delivered]:
-        """Waits for deliveries and returns them, or an empty list after ``timeout`` seconds. Raises ChannelClosed."""
+        """Waits for deliveries and returns up to ``limit`` of them, or an empty list after ``timeout`` seconds.
+        Raises ChannelClosed."""
         if not self._arrived and self._end is None:
             self._news.clear()
             with suppress(TimeoutError):
@@ -114,7 +116,7 @@ class Browser:
         return taken
 
     async def take(self, queue: str, number: int) -> list[Delivered]:
-        """Returns so many deliveries, or fewer if the queue has no more. Raises BrokerError."""
+        """Waits for ``number`` deliveries and returns them, or fewer if the queue has no more. Raises BrokerError."""
         taken: list[Delivered] = []
         silence = 0.0
         while len(taken) < number:
@@ -208,7 +210,8 @@ async def visit(
 
 
 async def _subscribe_alone(connection: Connection, queue: str, also_if_empty: bool) -> tuple[int, Browser | None]:
-    """Returns the number of events in the queue and, if there are any, its only consumer. Raises QueueLocked."""
+    """Waits until nobody else reads the queue, and returns its number of events and a browser that is its only
+    consumer. The browser is None for an empty queue, unless ``also_if_empty``. Raises QueueLocked."""
     until = time.monotonic() + readers.TIMEOUT
     while (ready := await readers.wait_for_turn(connection, queue, until)) or also_if_empty:
         browser = await Browser.on(connection, queue, PREFETCH)
@@ -220,15 +223,17 @@ async def _subscribe_alone(connection: Connection, queue: str, also_if_empty: bo
 
 
 async def until_requeued(connection: Connection, queue: str, consumers: int) -> None:
-    """Waits until the queue has only as many consumers as before it was browsed. A quorum queue requeues the events
-    of a closed channel only after a write to its disk, so an immediate second read could miss them."""
+    """Waits up to ``REQUEUE_TIMEOUT`` until the queue has at most ``consumers`` consumers, as before it was browsed.
+    A quorum queue requeues the events of a closed channel only after a write to its disk, so an immediate second read
+    could miss them."""
     until = time.monotonic() + REQUEUE_TIMEOUT  # another consumer may have subscribed
     while (await connection.counts(queue) or (0, 0))[1] > consumers and time.monotonic() < until:
         await asyncio.sleep(REQUEUE_INTERVAL)
 
 
 async def settle(browser: Browser, page: list[Seen], actions: Sequence[SweepAction], copy: Copy | None) -> None:
-    """Applies the actions to the events. The browser still holds those that are kept. Raises BrokerError."""
+    """Acknowledges the dropped events, and replaces each requeued one by its ``copy`` or, without that, rejects it.
+    The browser still holds the kept events. Raises BrokerError."""
     if not browser.channel.open:
         raise BrokerError("the connection to RabbitMQ was lost meanwhile: run this again")
 
@@ -248,7 +253,8 @@ async def settle(browser: Browser, page: list[Seen], actions: Sequence[SweepActi
 
 
 async def confirmed(copies: Sequence[Coroutine[Any, Any, None]]) -> None:
-    """Publishes the copies concurrently. Raises BrokerError unless all are confirmed."""
+    """Runs the coroutines that publish copies concurrently. Raises the first of their errors, or BrokerError after
+    ``CONFIRM_TIMEOUT``."""
     try:
         async with asyncio.timeout(CONFIRM_TIMEOUT):
             results = await asyncio.gather(*copies, return_exceptions=True)

@@ -56,8 +56,8 @@ class CancelledEvents:
             del self.known[next(iter(self.known))]
 
     async def read(self) -> None:
-        """Loads the stream, if it exists. Uses a separate connection, because RabbitMQ may close the connection if
-        the stream is broken. Raises BrokerError."""
+        """Adds the events in the stream of cancellations to ``known``, if the stream exists. Uses a separate
+        connection, because RabbitMQ may close the connection if the stream is broken. Raises BrokerError."""
         try:
             async with await self._connect("cancelled events", streams.has_replica(CANCELLED)) as connection:
                 newest = await streams.last(connection, CANCELLED)

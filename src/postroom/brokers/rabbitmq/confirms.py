@@ -130,7 +130,8 @@ class ConfirmChannel:
         await self.send(message.id, exchange, key, properties, message.body)
 
     async def send(self, event_id: str, exchange: str, key: str, properties: bytes, body: bytes) -> None:
-        """Does what ``republish`` does, with properties that are already encoded."""
+        """Publishes a message whose properties are already encoded, and waits for the confirm. Raises TooLarge,
+        Refused if the queue is full, or another BrokerError."""
         if not self.open:
             raise BrokerError(self.end)
         connection = self.channel.connection
@@ -146,7 +147,8 @@ class ConfirmChannel:
     # Resolving: the loop's thread
 
     def resolve(self, tag: int, multiple: bool, positive: bool) -> None:
-        """Handles an ack or nack for one delivery tag or, with ``multiple``, for all tags up to it."""
+        """Settles the message with this delivery tag or, with ``multiple``, all messages up to it. ``positive`` is
+        true for an ack and false for a nack."""
         outcome = PublishResult.CONFIRMED if positive else PublishResult.REFUSED
         if not multiple:
             self._settle(tag, outcome)

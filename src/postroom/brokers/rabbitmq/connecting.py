@@ -91,7 +91,8 @@ async def reach(
 
 
 async def _checked(connection: Connection, check_node: NodeCheck) -> Connection:
-    """Runs the check, and closes the connection if it fails. Raises UnsuitableNode if another node may pass."""
+    """Returns the connection if it passes ``check_node``. Otherwise closes it and raises: UnsuitableNode if another
+    node may pass, CannotConnect if this one does not answer, or else the check's own error."""
     try:
         await check_node(connection)
     except BaseException as error:
@@ -105,7 +106,8 @@ async def _checked(connection: Connection, check_node: NodeCheck) -> Connection:
 
 
 async def _resolve(host: str, port: int) -> list[str]:
-    """Returns the host's IP addresses. Uses a daemon thread, so that a slow name server cannot delay an exit."""
+    """Returns the host's IP addresses, or raises CannotConnect. Uses a daemon thread, so that a slow name server
+    cannot delay an exit."""
     answer: Future[list[Any]] = Future()
     answer.set_running_or_notify_cancel()  # the thread cannot be stopped
 

@@ -41,7 +41,8 @@ def run(connect: Callable[[], Awaitable[Connection]], work: Callable[[Connection
 
 async def declare(connection: Connection, queue: str, keys: bool, declared: set[str]) -> None:
     """Declares everything that the queue's publishers and workers need, so that their accounts need no configure
-    permission. The shared exchanges and queues are declared once: ``delays.DUE`` in ``declared`` records that."""
+    permission. That includes shards with ``keys``, and otherwise the urgent queue. The shared exchanges and queues
+    are declared once: ``delays.DUE`` in ``declared`` records that."""
     if delays.DUE not in declared:
         await topology.declare_exchanges(connection)
         await topology.declare_control(connection)
@@ -62,7 +63,8 @@ async def declare(connection: Connection, queue: str, keys: bool, declared: set[
 async def all_figures(
     connection: Connection, queues: Sequence[str], declared: set[str]
 ) -> dict[str, Figures | BrokerError]:
-    """Implements ``Broker.all_figures``. Verifies the declarations of queues not in ``declared``, and adds them."""
+    """Returns each queue's metrics, or the BrokerError that counting it raised. Also verifies the declarations of the
+    queues that are not in the set ``declared``, and adds them to it."""
     slots = asyncio.Semaphore(MAX_CONCURRENT_COUNTS)
 
     async def one(queue: str) -> Figures | BrokerError:
@@ -134,14 +136,16 @@ async def targets(connection: Connection, queue: str) -> dict[str, tuple[int, in
 
 
 async def purge(connection: Connection, queue: str) -> int:
-    """Implements ``Broker.purge``. Raises MissingQueue."""
+    """Deletes the ready events of the queue, its shards and its urgent queues, and returns their number. Delayed
+    events stay. Raises MissingQueue."""
     names = await targets(connection, queue)
     async with await connection.channel() as channel:
         return sum([(await channel.call("queue_purge", queue=name)).message_count for name in names])
 
 
 async def move_out(connection: Connection, reader: CarefulReader, queue: str, receive: MoveCallback) -> None:
-    """Implements ``Broker.move_out``, for the events that exist when it starts."""
+    """Passes the queue's ready events, delayed events and dead letters to ``receive`` in batches, and deletes each
+    batch afterwards. Events that arrive meanwhile may stay."""
 
     async def take(due: Callable[[Seen], float | None], dead: bool, page: list[Seen]) -> list[SweepAction]:
         events = [(due(event), dead_letters.with_reason(event) if dead else event.message) for event in page]

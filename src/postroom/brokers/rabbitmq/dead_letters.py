@@ -25,8 +25,9 @@ REASONS: Final = {
 async def sweep(
     connection: Connection, reader: CarefulReader, queue: str, judge: Callable[[Message], SweepAction]
 ) -> dict[SweepAction, int]:
-    """Implements ``Broker.sweep_dead``. Skips dead letters that arrive during the sweep. Only one program can sweep a
-    queue at a time, so this waits for another sweep to end."""
+    """Keeps, requeues or drops each dead letter as ``judge`` decides, and returns the number for each action. Skips
+    letters that arrive meanwhile. Only one program can sweep a queue at a time, so this waits for another sweep to
+    end."""
     await topology.declare_exchanges(connection)
     await topology.declare_queue(connection, queue)
     await _lock(connection, queue)
@@ -78,8 +79,8 @@ def with_reason(letter: Seen) -> Message:
 
 
 async def put_back(connection: Connection, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
-    """Moves those of these events back to the RabbitMQ queue ``name`` that its delivery limit has made dead letters.
-    They are unchanged. Returns the others, which are all of them if no copies can be published."""
+    """Moves the ``events`` that a delivery limit has dead-lettered back to the RabbitMQ queue ``name``, unchanged.
+    Returns the events that were not moved, which is all of them if no copies can be published."""
     queue = topology.queue_of(name)
     if await reader.obstacle(topology.dead(queue), topology.EXCHANGE):
         return events
@@ -109,7 +110,8 @@ def _identity(event: Seen) -> object:
 
 
 async def purge(connection: Connection, queue: str) -> int:
-    """Implements ``Broker.purge_dead``. It waits for readers, because a purge spares the letters that they hold."""
+    """Deletes the queue's dead letters, and returns their number. Waits for other readers first, because a purge
+    spares the letters that they hold. Raises MissingQueue or QueueLocked."""
     dead = topology.dead(queue)
     await topology.counts(connection, dead)
     await _lock(connection, queue)

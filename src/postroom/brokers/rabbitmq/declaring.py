@@ -66,8 +66,8 @@ class Declaration(Struct, frozen=True):
         return await connection.find(self.kind, self.name) is not None
 
     async def check(self, connection: Connection) -> None:
-        """Raises DeclarationConflict if the properties in RabbitMQ differ. Skipped if this account may not
-        declare."""
+        """Declares the exchange or queue on a temporary channel, which creates it if it is missing. Raises
+        DeclarationConflict if its properties in RabbitMQ differ. Does nothing if this account may not declare."""
         with suppress(NotPermitted):
             async with await connection.channel() as channel:
                 await self.declare(channel)

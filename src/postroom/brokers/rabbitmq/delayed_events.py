@@ -44,7 +44,7 @@ async def delete_delayed(
     which: Callable[[Message], bool],
     only_one: bool = False,
 ) -> int:
-    """Deletes the delayed events that ``which`` selects, and returns their number."""
+    """Deletes the delayed events that ``which`` selects, or ``only_one`` of them, and returns their number."""
     deleted = 0
 
     def decide(_: float, event: Message) -> SweepAction:
@@ -59,8 +59,9 @@ async def delete_delayed(
 async def make_due(
     connection: Connection, reader: CarefulReader, queue: str, which: Callable[[Message], bool]
 ) -> int:
-    """Implements ``Broker.make_due`` by rejecting the events in each delay queue. RabbitMQ dead-letters them as if
-    they had expired, so no copies are needed, and a crash can neither lose nor duplicate an event."""
+    """Makes the delayed events that ``which`` selects due now, and returns their number. It rejects them in each
+    delay queue, and RabbitMQ dead-letters them as if they had expired, so a crash can neither lose nor duplicate
+    one."""
     chosen: dict[str, int | None] = {}  # by id: the event's generation
 
     def decide(_: float, event: Message) -> SweepAction:
@@ -81,8 +82,11 @@ async def _visit_delayed(
     judge: Callable[[float, Message], SweepAction],
     is_done: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Calls ``judge`` with the seconds until each delayed event is due, and the event, until ``is_done``. Starts at
-    the highest delay queue, because events move down, and so may see an event twice. Visits ``UNROUTABLE`` last."""
+    """Calls ``judge`` with the seconds until each of the queue's delayed events is due, and the event, and applies
+    its action, until ``is_done``. Raises Unsupported if this account may not read the delay queues.
+
+    It starts at the highest delay queue, because events move down, and so may see an event twice. It visits
+    ``UNROUTABLE`` last."""
     coming: defaultdict[int, set[str]] = defaultdict(set)  # ids of the events that move down, by their next rung
 
     async def decide(level: int, page: list[Seen]) -> list[SweepAction]:
@@ -114,8 +118,8 @@ async def _visit_delayed(
 async def visit_unroutable(
     connection: Connection, reader: CarefulReader, judge: Judge, at_once: bool = False
 ) -> None:
-    """Visits the events in ``UNROUTABLE``. Requeueing one publishes it to its own queue, for when it is due or
-    ``at_once``. Raises BrokerError, also if that queue is still missing."""
+    """Passes the events in ``UNROUTABLE`` to ``judge``, and applies its actions. A requeued event is published to its
+    own queue, for when it is due or ``at_once``. Raises BrokerError, also if that queue is still missing."""
     if not await delays.count_unroutable(connection):
         return
     await lock(connection, delays.UNROUTABLE)
@@ -129,8 +133,8 @@ async def visit_unroutable(
 
 
 async def without_queue(connection: Connection, reader: CarefulReader) -> dict[str, int]:
-    """Implements ``Broker.without_queue``. Monitoring calls it again and again, so it only counts the events, under
-    the name ``UNROUTABLE``, if reading them could do harm."""
+    """Returns, by queue, how many events became due while their queue was missing. If reading them could delete them,
+    returns only their total, under the name ``UNROUTABLE``, because monitoring calls this again and again."""
     waiting = await delays.count_unroutable(connection)
     if not waiting:
         return {}

@@ -31,7 +31,7 @@ MIN_VERSION = (3, 10)
 
 
 def hosts(broker: address.Address) -> Iterator[Finding]:
-    """Checks that each host answers and is recent enough. Reading the version needs no login."""
+    """Yields pika's version, and for each host whether it answers and is recent enough. This needs no login."""
     yield Finding.ok("versions", f"pika {version('pika')}")
     for host, port in broker.hosts:
         about = f"host {host}:{port}"
@@ -56,7 +56,8 @@ async def _version(connection: Connection) -> str:
 def adopted_queues(
     queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]
 ) -> dict[str, str]:
-    """Returns the forms of those queues that exist and are adopted."""
+    """Returns the form of each of the ``queues`` that exists and is adopted. ``run`` calls a function with a
+    connection. After a BrokerError, it returns what it has found so far."""
     found = {}
 
     async def look(connection: Connection) -> None:
@@ -93,7 +94,8 @@ def weaker_promises(queue: str, form: str) -> Finding:
 
 
 def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[Finding]:
-    """Checks the queues' arguments and policies through the management API. AMQP shows no policies, and only those
+    """Yields findings about the queues' arguments and about policies, or only a warning without the management API.
+    The arguments of the ``foreign`` (adopted) queues are not checked. AMQP shows no policies, and only those
     arguments that RabbitMQ compares when a queue is redeclared."""
     if api is None:
         yield Finding.warning(
@@ -133,8 +135,11 @@ def declarations(api: "Management | None", foreign: Sequence[str]) -> Iterator[F
 
 
 def leaders(queues: list[str], run: Callable[[Callable[[Connection], Awaitable[None]]], None]) -> Iterator[Finding]:
-    """Checks that each queue and its dead-letter queue have a leader. A queue may have none if its node was killed
-    while creating it. It then looks empty and accepts no publish or consumer, but RabbitMQ reports no error."""
+    """Yields a problem for each idle queue or dead-letter queue that accepts no consumer, and so has no leader.
+    ``run`` calls a function with a connection.
+
+    A queue may have no leader if its node was killed while creating it. It then looks empty, and RabbitMQ reports no
+    error."""
     for queue in (name for each in queues for name in (each, topology.dead(each))):
         try:
             run(partial(_take_from_idle, queue=queue))
@@ -160,7 +165,8 @@ async def _take_from_idle(connection: Connection, queue: str) -> None:
 
 
 async def hazards(connection: Connection) -> list[Problem]:
-    """Returns the problems that AMQP reveals. Leaves out what this account may not find out."""
+    """Returns the first problem that AMQP reveals, in a list: an alarm, the limit max-queues, or blocked delay
+    queues. Leaves out what this account may not find out."""
     if await _has_alarm(connection):
         return [no_writes(f"RabbitMQ has an alarm: {BLOCKED}", "rabbitmq-diagnostics alarms")]
     with suppress(BrokerError):
@@ -178,8 +184,8 @@ async def hazards(connection: Connection) -> list[Problem]:
 
 
 async def _has_alarm(connection: Connection) -> bool:
-    """Checks for a memory or disk alarm. RabbitMQ announces one only to a connection that publishes, so this sends a
-    notice about no queue, which consumers ignore."""
+    """Returns whether RabbitMQ has a memory or disk alarm. It announces one only to a connection that publishes, so
+    this sends a notice about no queue, which consumers ignore."""
     channel = await connection.channel()
     channel.publish(topology.CONTROL, "", b"", content_type="text/plain", type="pause")
     flushing = asyncio.ensure_future(flush(channel))

@@ -31,7 +31,8 @@ class DroppedLetters:
         self._quiet_until: dict[str, float] = {}
 
     async def watch(self, queue: str, bury: Callable[[], Awaitable[bool]]) -> bool:
-        """Returns the result of ``bury``, and logs an error if the new dead letter has displaced another."""
+        """Calls ``bury`` and returns its result. Logs an error if the number of dead letters is the same afterwards,
+        which suggests that RabbitMQ has deleted an older one."""
         async with self._turn:
             before = 0 if queue in self._watched else await self._count(queue)
         if not before:

@@ -37,7 +37,7 @@ class IOThread:
         return self._alive.locked() and self._process == os.getpid()
 
     def stop(self) -> None:
-        """Disconnects, within a second."""
+        """Cancels the sender, which disconnects, and waits up to a second for the thread to end."""
         if self.alive:
             with suppress(RuntimeError):  # it has just ended
                 self._loop.call_soon_threadsafe(self._task.cancel)

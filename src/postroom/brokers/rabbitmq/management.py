@@ -91,8 +91,8 @@ class Management:
         return {name.removeprefix(marker("")) for name in self.rows("exchanges") if name.startswith(marker(""))}
 
     def limits(self) -> dict[str, tuple[int, int]]:
-        """Returns the use and the value of each limit of the virtual host, which all namespaces share. Raises
-        BrokerError."""
+        """Returns the current use and the limit for ``max-queues`` and ``max-connections``, if the virtual host
+        limits them. All namespaces share these limits. Raises BrokerError."""
         uses = {
             "max-queues": f"/api/queues/{self._vhost}?columns=name&disable_stats=true",
             "max-connections": f"/api/vhosts/{self._vhost}/connections?columns=name",

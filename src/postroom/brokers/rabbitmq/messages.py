@@ -77,8 +77,8 @@ def too_long(size: int, limit: int) -> str:
 
 
 def encode_shortened(message: Message, headers: Headers, limit: int = MAX_PROPERTIES) -> bytes:
-    """Like ``encode``, but makes oversized headers fit, so that a delivered event can always be republished. First
-    truncates the error texts, then drops other programs' headers, longest first."""
+    """Encodes the message's properties with ``headers``, shortened to fit ``limit`` bytes, so that a delivered event
+    can always be republished. First truncates the error texts, then drops other programs' headers, longest first."""
     while True:
         try:
             return encode(message, headers, limit)
@@ -123,7 +123,7 @@ def decode(properties: bytes, body: bytes) -> tuple[Message, int, bool]:
 
 
 def due(properties: bytes) -> float | None:
-    """Returns the header ``DUE``, which ``decode`` leaves out."""
+    """Returns the due time in the header ``DUE``, which ``decode`` leaves out, or None if there is none."""
     try:
         return moment(_read(properties)[1], DUE)
     except (ValueError, IndexError, struct.error):

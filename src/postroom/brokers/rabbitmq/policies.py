@@ -53,7 +53,7 @@ def _never(value: Any, row: Row) -> bool:
 
 
 def _is_limited(value: Any, row: Row) -> bool:
-    """A negative delivery limit means that there is none."""
+    """Returns whether a delivery limit is in effect. A negative value means that there is none."""
     return bool(value >= 0)
 
 
@@ -142,7 +142,8 @@ class Harm(Struct, frozen=True):
     values: dict[str, Any]
 
     def describe(self) -> tuple[str, str]:
-        """Returns the subject and the text."""
+        """Returns a subject that names the first affected queue, and a text with the key, its value and its
+        effect."""
         (name, value), *others = self.values.items()
         more = f" and {len(others)} more" if others else ""
         return f"queue {name}{more}", f"a policy sets {self.key} = {value}: {RULES[self.kind][self.key].effect}"

@@ -30,7 +30,11 @@ class Publisher:
         self._thread = ServiceThread("postroom-writer", self._take, self._disconnect)
 
     def publish(self, queue: str, given: Sequence[Message], delay: float, timeout: float) -> None:
-        """Implements ``Broker.publish``. Encodes and sends the next window while the previous one awaits confirms."""
+        """Publishes the messages in order, due in ``delay`` seconds, and waits for their confirms. Raises
+        NotPublished or PublishUnknown.
+
+        ``timeout`` applies to each window of messages. The next window is sent while the previous one awaits
+        confirms, and none is sent once a failure is known."""
         unpublished: list[Unpublished] = []
         in_flight: deque[Call] = deque()
         try:
@@ -63,7 +67,8 @@ class Publisher:
         self._thread.close(EXIT_TIMEOUT)
 
     def _unpublished(self, call: Call, timeout: float) -> list[Unpublished]:
-        """Waits until the call is settled or its deadline passes. Returns the messages that are not confirmed."""
+        """Waits until the call is settled, or gives it up at its deadline. Returns the messages that are not
+        confirmed. ``timeout`` is only quoted in their reasons."""
         if not call.settled.wait(call.deadline - time.monotonic()):
             if not call.why and call.sender is not None and call.sender.blocked:
                 call.why = BLOCKED
@@ -81,7 +86,8 @@ class Publisher:
         self._thread.put(call)
 
     def _take(self, calls: list[Call]) -> None:
-        """Submits new calls to the sender, on the service thread. A call arrives again if its publisher gives up."""
+        """Submits new calls to the sender, starting its thread if needed, and makes it forget the calls whose
+        publishers have given up. Runs on the service thread."""
         new = [call for call in calls if not call.given_up]
         for call in calls:
             if call.given_up and call.sender is not None:
@@ -102,7 +108,8 @@ class Publisher:
 
 
 def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) -> Call:
-    """Encodes a window of messages. Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
+    """Returns a call with the messages encoded and routed: to their shard, their urgent queue or the delay queues.
+    Raises ValueError or Unsupported if AMQP or the delay queues cannot carry one."""
     largest = max(len(message.body) for message in window)
     if largest > MAX_BODY_BYTES:
         raise Unsupported(f"a payload is {largest:,} bytes, and RabbitMQ takes {MAX_BODY_BYTES:,} at most")
@@ -131,7 +138,8 @@ def _call(queue: str, window: Sequence[Message], delay: float, deadline: float) 
 
 
 def _error(queue: str, count: int, unpublished: Sequence[Unpublished]) -> PublishError:
-    """Returns the exception for a publish of ``count`` messages, of which ``unpublished`` were not confirmed."""
+    """Returns the exception for a publish of ``count`` messages: PublishUnknown if any of the ``unpublished`` ones
+    may have arrived, and otherwise NotPublished."""
     ids = [event_id for event_id, _, _ in unpublished]
     what = f"the event {ids[0]}" if count == 1 else f"{len(ids):,} of {count:,} events"
     unknown = [each for each in unpublished if each[1] in (SENT, UNKNOWN)]

@@ -42,8 +42,8 @@ async def wait_for_turn(connection: Connection, name: str, until: float) -> int:
 
 
 async def count(connection: Connection, name: str) -> int | None:
-    """Returns the number of events in a queue that only readers consume, or None if it does not exist. If a reader
-    takes long, the number is too low, but never 0."""
+    """Returns the number of events in a queue that only readers consume, or None if it does not exist. Waits up to
+    ``COUNT_TIMEOUT`` for another reader to finish. After that, the number may be too low, but is never 0."""
     counts = await _counts_when_free(connection, name, time.monotonic() + COUNT_TIMEOUT)
     return None if counts is None else max(counts[0], int(counts[1] > 0))
 

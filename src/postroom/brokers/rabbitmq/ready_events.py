@@ -28,7 +28,8 @@ has the acknowledgements of the group before."""
 
 
 async def peek(connection: Connection, reader: CarefulReader, queue: str, limit: int) -> list[Message]:
-    """Implements ``Broker.peek``. Raises MissingQueue."""
+    """Returns the first ``limit`` ready events, urgent ones first, without removing them. Events in shards are not
+    included. Raises MissingQueue."""
     await topology.counts(connection, queue)
     urgent = await _first(connection, reader, topology.urgent(queue), limit)
     return urgent + await _first(connection, reader, queue, limit - len(urgent))
@@ -58,7 +59,8 @@ async def _first(
     limit: int,
     delete: Callable[[Message], bool] = lambda _: False,
 ) -> list[Message]:
-    """Returns the first ``limit`` events of a RabbitMQ queue. They stay there, unless ``delete`` selects them."""
+    """Returns the first ``limit`` events of a RabbitMQ queue. Deletes those that ``delete`` selects, and requeues the
+    others, or copies of them. Puts back any that a delivery limit dead-letters because of this read."""
     ready, consumers = await connection.counts(name) or (0, 0)
     wanted = min(limit, ready, 65_535)
     if wanted <= 0:
@@ -83,8 +85,9 @@ async def _first(
 
 
 async def _replace_some(browser: Browser, reader: CarefulReader, name: str, events: list[Seen]) -> list[Seen]:
-    """Replaces the events by copies that one more redelivery could harm, and returns the others. A redelivery counts
-    against a suspect, and a quorum queue of another program deletes an event at its delivery limit."""
+    """Replaces by copies the events that one more redelivery could harm, and returns the events that were not
+    replaced. A redelivery counts against a suspect, and an adopted quorum queue deletes an event at its delivery
+    limit."""
     connection = browser.channel.connection
     is_foreign = False
     if name == topology.queue_of(name) and any(event.returns for event in events):
@@ -109,8 +112,9 @@ async def _replace_some(browser: Browser, reader: CarefulReader, name: str, even
 async def _undo_burials(
     connection: Connection, reader: CarefulReader, name: str, returned: list[Seen], letters: int, patience: float
 ) -> None:
-    """Puts back the events that RabbitMQ has dead-lettered because their return exceeded a policy's delivery limit.
-    The queue had so many dead ``letters`` before. Copying all events instead would reorder queues without a limit."""
+    """Puts back the ``returned`` events that RabbitMQ dead-letters within ``patience`` seconds because of a policy's
+    delivery limit. ``letters`` is the number of dead letters before the read. Copying all events instead would
+    reorder queues without a limit."""
     dead, waiting = topology.dead(topology.queue_of(name)), returned
     until = time.monotonic() + patience
     while waiting and time.monotonic() < until:

@@ -79,8 +79,9 @@ class Republisher:
         return False
 
     def reject(self, delivery: Delivery, why: Exception) -> bool:
-        """Rejects the delivery, so that RabbitMQ dead-letters it. Returns False if it is no longer valid, or if it is
-        requeued or kept instead, because an adopted queue would delete it."""
+        """Rejects the delivery, so that RabbitMQ dead-letters it, logs ``why``, and returns True. Returns False if it
+        is no longer valid, or if its queue is adopted and would delete it. It is then requeued after
+        ``GIVE_BACK_DELAY``, or kept if it is near the delivery limit."""
         subscription = delivery.tag.subscription
         if not subscription.holds(delivery.tag):
             return False
@@ -143,7 +144,8 @@ class Republisher:
         return self._connection
 
     async def reply(self, address: str, correlation: str, reply: Reply, to: str) -> None:
-        """Sends an unconfirmed reply, which RabbitMQ drops if the caller is gone. ``to`` is for the log."""
+        """Sends an unconfirmed reply, which RabbitMQ drops if the caller is gone. If it cannot be sent, logs a
+        warning in which ``to`` describes the request."""
         try:
             async with self._lock:
                 connection = await self._connected()

@@ -42,10 +42,13 @@ class CarefulReader:
     async def visit(
         self, connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None = None
     ) -> None:
-        """Does what ``browse.visit`` does. ``exchange`` routes the copies of kept events to the queue.
+        """Passes the queue's events to ``judge`` and applies its actions, as ``browse.visit`` does. Unless the queue
+        is known to have no delivery limit, kept events are replaced by copies, which ``exchange`` routes to the
+        queue.
 
-        If it cannot publish, it raises BrokerError when a delivery limit is known. When that is unknown, it returns
-        the events and logs a warning: their delivery count shows only once their return can no longer be avoided."""
+        If no copies can be published, it raises BrokerError when a delivery limit is known. When that is unknown, it
+        requeues the events, and logs a warning if any had been delivered before: their delivery count shows only once
+        requeueing can no longer be avoided."""
         if not any(await connection.counts(queue) or ()):
             return
         has_limit = await asyncio.to_thread(self._has_limit, queue)
@@ -77,8 +80,9 @@ class CarefulReader:
         return obstacle and _risk(queue, obstacle, has_limit)
 
     async def obstacle(self, queue: str, exchange: str) -> str | None:
-        """Returns why no copies can be published, if so. It publishes in a transaction that is rolled back, and on a
-        connection of its own, because an alarm blocks that."""
+        """Returns why no copies can be published to the queue (an alarm or a missing permission), or None. It tries a
+        publish in a transaction that is rolled back, on a separate connection, because an alarm blocks the
+        connection."""
         async with await self._connect("control") as connection:
             channel = await connection.channel()
             await channel.call("tx_select")
@@ -109,8 +113,10 @@ async def _keep(page: list[Seen]) -> list[SweepAction]:
 
 
 async def rotate(connection: Connection, queue: str, exchange: str, judge: Judge, copy: Copy | None) -> None:
-    """Makes one pass. If ``judge`` or ``copy`` raises, or the caller is cancelled, the remaining events are kept
-    first. Raises BrokerError."""
+    """Passes each of the queue's events to ``judge`` once and applies its actions, replacing kept events by copies
+    that ``exchange`` routes back. Waits for other readers first. Raises BrokerError.
+
+    If ``judge`` or ``copy`` raises, or the caller is cancelled, the remaining events are kept first."""
     until = time.monotonic() + readers.TIMEOUT
     rotation = _Rotation(await ConfirmChannel.on(connection), queue, exchange, judge, copy)
     while left := await readers.wait_for_turn(connection, queue, until):
@@ -134,8 +140,9 @@ class _Rotation:
         self._refused: list[tuple[Browser, Seen]] = []  # kept events for whose copies the queue has no room yet
 
     async def attempt(self, left: int) -> bool:
-        """Makes the pass through ``left`` events, or returns False if another reader has subscribed too. A first
-        cancellation, as by Ctrl-C, takes effect only when no event is held any more."""
+        """Makes the pass through ``left`` events and returns True, or returns False if another reader has subscribed
+        too. An error of the judge, or a first cancellation as by Ctrl-C, is raised only when no event is held any
+        more."""
         task = asyncio.ensure_future(self._attempt(left))
         try:
             await asyncio.wait([task])
@@ -156,7 +163,9 @@ class _Rotation:
         return is_alone
 
     async def _run(self, first: Browser, left: int) -> None:
-        """Each consumer is cancelled before its events are acknowledged, so that none of them receives a copy."""
+        """Receives, judges and settles ``left`` events, with a new consumer for each ``PREFETCH`` of them, and then
+        closes the channels. Each consumer is cancelled before its events are acknowledged, so that none receives a
+        copy."""
         browsers = [first]
         for browser in browsers:
             wanted = min(left, PREFETCH)
@@ -178,7 +187,8 @@ class _Rotation:
             await browser.channel.close()
 
     async def _keep_refused(self) -> list[Browser]:
-        """Makes room for the copies that a full queue has refused, and returns the consumers that do so.
+        """Makes room in a full queue, publishes the refused copies again, and returns the consumers that hold events
+        to make that room. Raises BrokerError if the queue refuses the copies even when it has no ready events.
 
         A length limit counts only ready events, so these consumers hold the copies that were accepted. Their return
         counts as a delivery, but always as the first, because the next pass replaces them again."""
@@ -203,7 +213,8 @@ class _Rotation:
         return holders
 
     async def _retreat(self, browser: Browser) -> None:
-        """Leaves the queue to a reader that has subscribed at the same moment."""
+        """Cancels the consumer, replaces the events that it has received by copies, and closes its channel. This
+        leaves the queue to a reader that has subscribed at the same moment."""
         await browser.stop()
         events = seen(await browser.page(timeout=0))
         await self._settle(browser, events, [SweepAction.KEEP] * len(events))
@@ -224,7 +235,8 @@ class _Rotation:
         return [SweepAction.DROP if event.tag in duplicates else next(rest, SweepAction.KEEP) for event in page]
 
     def _is_duplicate(self, event: Seen) -> bool:
-        """Returns whether this is the copy of an event that a reader had not yet acknowledged when it died."""
+        """Returns whether the event is a copy of a redelivered event of this pass, and remembers redelivered events
+        for that. Both exist if a reader died before it acknowledged the original."""
         if not event.redelivered and not self._redelivered:
             return False
         message = event.message
@@ -237,7 +249,8 @@ class _Rotation:
         return is_copy
 
     async def _settle(self, browser: Browser, page: list[Seen], actions: Sequence[SweepAction]) -> None:
-        """Applies the actions. An event that cannot be requeued is kept, and so are all later pages."""
+        """Applies the actions, and replaces the kept events by copies. An event that cannot be requeued is kept, and
+        so are all later pages."""
         gone = {event.tag for event, action in zip(page, actions, strict=True) if action is SweepAction.DROP}
 
         async def requeue(event: Seen) -> None:
@@ -254,7 +267,8 @@ class _Rotation:
         await self._keep([(browser, event) for event in page if event.tag not in gone])
 
     async def _keep(self, held: list[tuple[Browser, Seen]]) -> None:
-        """Replaces the events by copies. After a refusal, all later events wait too, which preserves their order."""
+        """Replaces the events by copies. Those that a full queue refuses wait in ``_refused``, as do the events of
+        all later calls, which preserves their order. An event that is too large to copy is only logged."""
 
         async def keep(browser: Browser, event: Seen) -> None:
             try:
@@ -280,7 +294,8 @@ class _Rotation:
 
 
 def _by_burial(events: list[Seen]) -> list[Seen]:
-    """Restores the order of dead letters, among which a letter that arrives during a pass gets too early a place."""
+    """Returns the events sorted by their time of burial; one without that time stays behind its predecessor. A letter
+    that arrives during a pass would otherwise stay ahead of older ones."""
     died, places = 0.0, {}
     for event in events:
         died = places[event.tag] = h.moment(event.message.headers, h.DIED) or died

@@ -171,7 +171,8 @@ class Sender:
         return MAX_UNCONFIRMED - (self._written - self._settled)
 
     def _write(self) -> None:
-        """Sends as many waiting messages as the limits allow, round-robin by queue, in one system call."""
+        """Sends as many waiting messages as the limits allow, round-robin by queue, in one system call. Starts to
+        prepare the queues that are not ready. If the connection is dead, the messages wait for the next one."""
         connection = self._connection
         if connection is None or not connection.alive or connection.blocked:
             return
@@ -273,7 +274,7 @@ class Sender:
             await self._back_off(started, next(backoff), next(wanted))
 
     async def close(self) -> None:
-        """Disconnects. Messages that are not confirmed by then fail."""
+        """Disconnects, and fails the messages that were not sent. Those that are still unconfirmed become UNKNOWN."""
         self._background.cancel()
         with self._lock:
             self._closed = True
@@ -323,7 +324,8 @@ class Sender:
             part.fail(why or part.call.why or CLOSED)
 
     async def _back_off(self, started: float, seconds: float, wanted: float) -> None:
-        """Sleeps for the backoff ``wanted``, and then for up to ``seconds`` more while no publish is waiting."""
+        """Sleeps for ``wanted`` seconds, and at least until ``MIN_BACKOFF`` after the last attempt ``started``. Then
+        sleeps for up to ``seconds`` more while no publish is waiting."""
         self._wanted.clear()
         await asyncio.sleep(max(wanted, started + MIN_BACKOFF - time.monotonic()))
         if any(queue.waiting for queue in self._queues.copy().values()):
@@ -396,7 +398,8 @@ class Sender:
     # Settling
 
     def settled(self, item: Item, outcome: PublishResult) -> None:
-        """Settles or retries an item, when its ``ConfirmChannel`` reports the result."""
+        """Settles an item with the result that its ``ConfirmChannel`` reports. A refused item is retried once, and so
+        is an unroutable one, after its queue is declared again."""
         call, channel = item.call, item.channel
         assert channel is not None
         if item.state != SENT:  # _forget has made it an orphan, or _write has reset it
@@ -423,8 +426,9 @@ class Sender:
             self._retry(item)
 
     def _refused(self, item: Item, channel: ConfirmChannel) -> None:
-        """Retries a nacked item once, on a new channel. A channel that was opened while a cluster node died may keep
-        looking for the queue's leader on that node, and RabbitMQ then nacks everything on the channel."""
+        """Retries a nacked item on a new channel after ``ELECTION_DELAY``, or fails it if that was its second
+        attempt. A channel that was opened while a cluster node died may keep looking for the queue's leader on that
+        node, and RabbitMQ then nacks everything on the channel."""
         queue = self._queues[item.call.queue]
         with self._lock:
             if queue.channel is channel:
@@ -456,7 +460,8 @@ class Sender:
             self._loop.call_soon(self.write)
 
     def _forget(self, call: Call) -> None:
-        """Drops the unsent items of an abandoned call, and counts its unconfirmed items as orphans."""
+        """Drops the unsent items of an abandoned call, and counts its unconfirmed items as orphans. Aborts the
+        connection if the queue's channel has more than ``ORPHANS_TO_ABORT``."""
         for item in call.items:
             if item.state == SENT:
                 item.state = UNKNOWN

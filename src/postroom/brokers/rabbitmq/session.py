@@ -130,7 +130,8 @@ class RabbitMQSession(Session):
                 return
 
     def _lose_all(self) -> None:
-        """Invalidates all subscriptions and their deliveries, after the connection has ended."""
+        """Aborts the extra connections, and invalidates all subscriptions and their deliveries, after the first
+        connection has ended."""
         for extra in self._extra:
             extra.abort("the consumer's first connection was lost")
         self._extra.clear()
@@ -192,14 +193,16 @@ class RabbitMQSession(Session):
         return delivery.queue in self._ordered and h.KEY in delivery.message.headers
 
     async def _deliver_with_notes(self, suspects: list[Delivery]) -> None:
-        """Delivers redelivered suspects, adding the header ``SUSPECT`` to those that had started in isolation."""
+        """Delivers the redelivered suspects that are still held and not cancelled, adding the header ``SUSPECT`` to
+        those that had started in isolation."""
         for delivery in await self._notes.started(suspects):
             delivery.message.headers[h.SUSPECT] = delivery.returns
         if held := self._without_cancelled([each for each in suspects if each.tag.subscription.holds(each.tag)]):
             self.listener.delivered(held)
 
     async def note(self, delivery: Delivery, headers: Headers) -> bool:
-        """Records only the start of a suspect that has no order key: see ``suspects``."""
+        """Records that a suspect without an ordering key is about to start (see ``suspects``), and returns whether
+        that worked. Returns False for any other note, because RabbitMQ cannot change a delivered event's headers."""
         if self._has_order_key(delivery) or not h.number(headers, h.SUSPECT):
             return False
         return delivery.tag.subscription.holds(delivery.tag) and await self._notes.write(delivery)
@@ -208,7 +211,8 @@ class RabbitMQSession(Session):
         return await self._starts_of(deliveries[0].queue).write(deliveries)
 
     async def started(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Also honours the header of an event that was moved here from another broker."""
+        """Returns the deliveries whose start is noted in the queue's stream, and those with the header ``STARTED``,
+        which an event that was moved here from another broker may have."""
         noted = await self._starts_of(deliveries[0].queue).started(deliveries)
         return [*noted, *await super().started(deliveries)]
 
@@ -279,11 +283,14 @@ class RabbitMQSession(Session):
                 self._background.start(subscription.give_back_when_aligned(tags))
 
     async def reschedule(self, delivery: Delivery, headers: Headers, delay: float) -> bool:
-        """Calls ``Republisher.replace``. Raises Refused if the delay queues are full."""
+        """Replaces the event by a copy with these headers, due in ``delay`` seconds. Returns False if the delivery
+        became invalid first. If the queue is full, the copy is delayed briefly. Raises Refused if the delay queues
+        are full."""
         return await self._replace(delivery, headers, self._target(delivery, headers), delay)
 
     def _target(self, delivery: Delivery, headers: Headers) -> str:
-        """Returns the RabbitMQ queue for a copy of this event: always one that the delay queues can route to."""
+        """Returns the RabbitMQ queue for a copy of this event: its main queue or shard, or the urgent queue of
+        either. It is always one that the delay queues can route to."""
         share = self._shares.get(delivery.queue)
         sharded = share is not None and share.gets_delayed
         target = topology.target(delivery.queue, headers) if sharded else delivery.queue
@@ -301,8 +308,9 @@ class RabbitMQSession(Session):
         return await self._republisher.replace(delivery, headers, self._target(delivery, headers), FULL_QUEUE_DELAY)
 
     async def bury(self, delivery: Delivery, headers: Headers) -> bool:
-        """Truncates long texts in ``headers`` to fit. If the dead-letter queue is full, rejects the event instead:
-        RabbitMQ then keeps it, without these headers, until there is room."""
+        """Replaces the event by a dead letter with these headers, whose long texts are truncated to fit, and returns
+        whether it did. If the dead-letter queue is full, rejects the event instead: RabbitMQ then keeps it, without
+        these headers, until there is room."""
         replace = partial(self._republisher.replace, delivery, headers, topology.dead(delivery.queue))
         try:
             return await self._dropped.watch(delivery.queue, replace)
@@ -362,7 +370,8 @@ class RabbitMQSession(Session):
         self._background.start(self._align(subscription, fresh))
 
     async def _align(self, subscription: Subscription, fresh: bool) -> None:
-        """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, first checks whether the queue is paused."""
+        """Applies ``subscription.wanted`` in RabbitMQ. With ``fresh``, first checks whether the queue is paused. If
+        the queue cannot be consumed, logs that, invalidates its deliveries, and tries again later."""
         connection = self._connection
         if connection is None or not connection.alive:
             if subscription.unresponsive:
@@ -427,7 +436,8 @@ class RabbitMQSession(Session):
             subscription.attempt = self._loop.call_later(subscription.next_backoff(), again)
 
     def taken_back(self, subscription: Subscription, channel: Channel, why: str) -> None:
-        """Tells the listener that a subscription has ended although its connection works, and subscribes again."""
+        """Handles a subscription that has ended although its connection works: logs ``why``, tells the listener,
+        invalidates the deliveries of the queue and all its shards, and subscribes again."""
         queue = subscription.events_of
         if self._closing:
             return
@@ -449,7 +459,7 @@ class RabbitMQSession(Session):
             shard.wanted = None
 
     async def _leave(self, subscription: Subscription, channel: Channel) -> None:
-        """Closes the channel of an ended subscription, and reports if the queue itself is gone."""
+        """Closes the channel of an ended subscription, logs if its queue was deleted, and subscribes again later."""
         try:
             await channel.close()
             for _ in range(5):
@@ -496,7 +506,7 @@ class RabbitMQSession(Session):
             await asyncio.sleep(0.1 if soon else random.uniform(0.5 * REBALANCE_INTERVAL, 1.5 * REBALANCE_INTERVAL))
 
     async def _wait_for_members(self, members: str, share: Share) -> None:
-        """Lets the session join again as soon as the members queue works."""
+        """Probes the members queue with a backoff until it can be consumed, and then lets the share join it again."""
         for seconds in backoffs(MAX_BACKOFF):
             await asyncio.sleep(seconds)
             try:
@@ -514,7 +524,9 @@ class RabbitMQSession(Session):
     # Pauses, and questions
 
     def _on_notice(self, notice: notices.Notice, address: str) -> None:
-        """Handles a notice: a queue was paused or resumed, or a program has a question for its consumers."""
+        """Handles a notice about one of this session's queues: checks again whether the queue is paused, or passes a
+        question to the listener and sends the answer to ``address``. Remembers an event that is cancelled in
+        advance."""
         if isinstance(notice, str):
             if notice in self._subscriptions:
                 self.realign(self._subscriptions[notice], fresh=True)

@@ -90,8 +90,9 @@ class Shard(Subscription):
         self._session.realign(self)
 
     async def _leave(self, channel: Channel, consumer: str | None) -> None:
-        """Waits until the shard has all acknowledgements (see ``Channel.close``). Cancelling the real consumer would
-        requeue its deliveries in flight ahead of the rest, so this adds a standby consumer and cancels that."""
+        """Waits until the shard has all acknowledgements (see ``Channel.close``), and cancels the consumer of urgent
+        events. Cancelling the shard's own consumer would requeue its deliveries in flight ahead of the rest, so this
+        adds a standby consumer and cancels that."""
         if consumer is not None:
             standby = self._next_tag()
             await channel.call("basic_consume", queue=self.queue, consumer_tag=standby)
@@ -118,7 +119,8 @@ class Shard(Subscription):
         super()._on_messages(channel, taken)
 
     def _pass_on(self, deliveries: list[Delivery]) -> None:
-        """Passes the deliveries on, or holds them back until no other session can be working on the shard."""
+        """Passes the deliveries to the session, or holds them back until no other session can be working on the
+        shard. While the shard is paused or being given up, they stay in hand until the channel closes."""
         loop = asyncio.get_running_loop()
         self._note_returns(deliveries)
         if self._leaving or self.wanted is None or self.paused is not False:
@@ -140,7 +142,8 @@ class Shard(Subscription):
             super()._pass_on(deliveries)
 
     def _note_returns(self, deliveries: list[Delivery]) -> None:
-        """Detects events that another consumer had last, and subtracts ``FREE_REDELIVERIES`` from their counts."""
+        """Notes whether another consumer had any of these events last, and lowers each redelivery count by
+        ``FREE_REDELIVERIES``, but not below 1."""
         for delivery in deliveries:
             count = delivery.returns
             self._recent[delivery.message.id, count] = delivery.tag
@@ -214,8 +217,9 @@ class Share:
         return self._membership is not None and self._membership.open
 
     async def rebalance(self, connection: Connection) -> None:
-        """Takes or gives up shards to reach this session's share. While it cannot join, it takes all shards that have
-        no consumer. Raises BrokerError."""
+        """Joins the members queue, and takes or gives up shards to reach this session's share. While it cannot join,
+        it takes all shards that have no consumer. If the queue is paused or unsubscribed, it only leaves the members
+        queue. Raises BrokerError."""
         if self._main.wanted is None or self._main.paused is not False:
             if self._membership is not None:
                 await self._membership.close()

@@ -59,8 +59,11 @@ class StartNotes:
         self._warned = ""
 
     async def write(self, deliveries: Sequence[Delivery]) -> bool:
-        """Implements ``Session.note_starts``. During an alarm the events start without a note, because only consuming
-        can end the alarm. They also do if this account may not use the stream."""
+        """Notes that these events are about to start, retrying until the note is confirmed. Returns False if any
+        delivery became invalid.
+
+        During an alarm the events start without a note, because only consuming can end the alarm. They also do if
+        this account may not use the stream."""
         if len(self._noted) > PREFETCH:
             self._noted = _held(self._noted)
         self._noted += deliveries
@@ -78,7 +81,8 @@ class StartNotes:
         return False
 
     async def renew(self) -> None:
-        """Keeps the notes of long events in the stream, and frees what was read from it, until it is cancelled."""
+        """Periodically writes the notes of events that are still held again, so that they stay in the stream, and
+        frees the cache of read notes once it is unused. Runs until cancelled."""
         while True:
             await asyncio.sleep(RENEW_INTERVAL)
             if not self._reading.locked() and time.monotonic() - self._read_at > RENEW_INTERVAL:
@@ -104,7 +108,8 @@ class StartNotes:
             return [delivery for delivery in deliveries if _hash(delivery) in self._read]
 
     async def _catch_up(self) -> None:
-        """Reads the notes up to one that it writes itself, because a stream does not tell a reader where it ends."""
+        """Adds the stream's new notes to the cache, up to an end marker that it publishes first, because a stream
+        does not tell a reader where it ends. Raises BrokerError."""
         began, end = time.monotonic(), new_id().encode()
         await self._publish(end)
         async with await self._connect("starts", has_replica(self._stream)) as connection:

@@ -92,7 +92,8 @@ class RabbitMQStreamReader:
             await self._connection.close()
 
     async def _open(self) -> Browser:
-        """Subscribes, on a new connection, and tries until it succeeds. Raises StreamChanged."""
+        """Subscribes on a new connection, retrying with backoff, and returns the browser. Raises StreamChanged, and a
+        permanent error if no subscription has worked yet."""
         if self.lost_since is None:
             self.lost_since = time.monotonic()
         logged, backoff = "", backoffs()

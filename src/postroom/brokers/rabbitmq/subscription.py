@@ -124,7 +124,7 @@ class Subscription:
         return self._void
 
     def holds(self, tag: Tag) -> bool:
-        """Whether the delivery is still in hand, on an open channel."""
+        """Returns whether the delivery is still in hand, on an open channel."""
         return tag.channel is self._channel and tag.channel.open and tag.number in self._acks
 
     @property
@@ -246,7 +246,8 @@ class Subscription:
 
     @property
     def _takes_urgent(self) -> bool:
-        """Whether an urgent event could start soon. If not, another consumer may be able to start it earlier."""
+        """Whether an urgent event could start soon: the subscription is active, and is below its prefetch or may
+        exceed it. If not, another consumer may be able to start the event earlier."""
         return self._limit is not None and (self.beyond > 0 or self._acks.in_hand < self._limit)
 
     def _room_changed(self) -> None:
@@ -280,7 +281,8 @@ class Subscription:
         return next(self._backoff)
 
     async def _cancel(self, consumer: str | None) -> None:
-        """Cancels an AMQP consumer. Held deliveries stay valid. Those in flight arrive or count as redelivered."""
+        """Cancels an AMQP consumer and, if it is the current one, also the consumer of urgent events. Held deliveries
+        stay valid. Those in flight arrive or count as redelivered."""
         assert self._channel is not None
         if consumer == self._consumer:
             self._consumer, self._limit = None, None
@@ -357,7 +359,8 @@ class Subscription:
 
     def replaced(self, tag: Tag) -> None:
         """Acknowledges a delivery immediately, because its copy is already queued and may run and kill this process.
-        As a result, one more ordinary event may arrive before urgent ones."""
+        As a result, one more ordinary event may arrive before urgent ones. While the prefetch changes, the
+        acknowledgement waits for the next batch."""
         channel = self._channel
         if channel is None or self._changes or not self.holds(tag):
             self.finish([tag])
@@ -389,7 +392,8 @@ class Subscription:
             self.give_back(tags)
 
     def _send_soon(self) -> None:
-        """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms."""
+        """Sends acknowledgements now if the batch is full or nothing else is in hand, and otherwise within 5 ms. Does
+        nothing while they are held back."""
         if self._holding_back:
             return
         if self._acks.unsent >= ACK_BATCH_SIZE or self._acks.in_hand == 0:
@@ -398,7 +402,7 @@ class Subscription:
             self._timer = self._channel.connection.loop.call_later(ACK_BATCH_DELAY, self.send)
 
     def send(self) -> None:
-        """Sends the acknowledgements that are due."""
+        """Sends the acknowledgements that are due, unless they are held back, and sets a timer for the rest."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

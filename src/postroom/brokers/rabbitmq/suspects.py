@@ -44,7 +44,7 @@ class SuspectNotes:
         self._reading = asyncio.Lock()
 
     async def write(self, delivery: Delivery) -> bool:
-        """Notes that this event is about to run alone. Returns False, and logs why, if that fails."""
+        """Notes that this event is about to run alone, and returns whether that worked. A failure is logged."""
         note = Message(_note_id(delivery), b"null", {}, time.time())
         try:
             async with asyncio.timeout(NOTES_TIMEOUT), await self._connect("suspects") as connection:

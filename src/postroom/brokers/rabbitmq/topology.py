@@ -256,7 +256,8 @@ async def counts(connection: Connection, queue: str) -> tuple[int, int]:
 
 
 async def may_use(connection: Connection, name: str) -> bool:
-    """Returns whether this RabbitMQ queue exists and this account may consume it. Raises BrokerError."""
+    """Returns whether this RabbitMQ queue exists and is accessible. If this account may not count its events, tries
+    to consume it instead. Raises BrokerError."""
     with suppress(NotPermitted):
         return await connection.counts(name) is not None
     # See ``Declaration.exists``. Closing the channel requeues any event that this subscription receives.

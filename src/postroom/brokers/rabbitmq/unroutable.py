@@ -71,15 +71,15 @@ async def _requeue_own(queues: set[str], page: list[Seen]) -> list[SweepAction]:
 
 
 async def free(connection: Connection, connect: Connect) -> None:
-    """Calls ``free_stuck`` if release 9828227 has used the delay queues."""
+    """Calls ``free_stuck`` if release 9828227 may have left events stuck in the delay queues. Ignores BrokerError."""
     with suppress(BrokerError):
         if not await delays.is_free(connection):
             await free_stuck(connect)
 
 
 async def free_stuck(connect: Connect) -> None:
-    """Removes events whose queue is gone from the delay queues. This takes about three minutes, runs in one process
-    at a time, and needs the permission to declare queues."""
+    """Moves events whose queue is gone from the delay queues to ``UNROUTABLE``, retrying after failures. This takes
+    about three minutes, runs in one process at a time, and needs the permission to declare queues."""
     for _ in range(MAX_ATTEMPTS):
         await asyncio.sleep(random.uniform(1, 2) * START_DELAY)
         try:
@@ -92,9 +92,11 @@ async def free_stuck(connect: Connect) -> None:
 
 
 async def _free(connection: Connection) -> None:
-    """Finds and moves the stuck events. Events that are not due yet can be browsed, and their routing keys show which
-    queues may be missing. Stuck events cannot be browsed. So ``CAUGHT`` gets all due events for a while, and those of
-    missing queues are moved to ``UNROUTABLE``."""
+    """Moves the stuck events to ``UNROUTABLE``, adds bindings that route later events of their queues there, and
+    declares the marker ``delays.FREED``.
+
+    Events that are not due yet can be browsed, and their routing keys show which queues may be missing. Stuck events
+    cannot be browsed, so ``CAUGHT`` gets a copy of all due events for a while."""
     interrupted = await CAUGHT.exists(connection)
     delayed: set[str] = set()
 

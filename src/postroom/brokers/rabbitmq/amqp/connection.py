@@ -108,7 +108,8 @@ class Connection:
         return channel
 
     async def find(self, kind: str, name: str) -> Any:
-        """Calls ``Channel.find`` on a temporary channel. Raises BrokerError."""
+        """Returns RabbitMQ's reply to a passive declaration, or None if the queue or exchange is missing. ``kind`` is
+        "queue" or "exchange". Uses a temporary channel. Raises BrokerError."""
         channel = await self.channel()
         found = await channel.find(kind, name)
         if found is not None:
@@ -169,7 +170,8 @@ class Connection:
             channel.end(code if channel is self._control else 0, self.lost.result())
 
     def _heartbeat(self, heartbeat: int, heard: float, tick: int) -> None:
-        """Sends a heartbeat on every second tick, and aborts the connection if the broker is silent for too long."""
+        """Sends a heartbeat on every second tick, aborts the connection if the broker is silent for too long, and
+        schedules the next tick. ``heartbeat`` is the interval in seconds, and ``heard`` is when data last arrived."""
         if not self.alive:
             return
         now = self.loop.time()
@@ -232,7 +234,8 @@ class Channel(Receiver):
         return await self.ask(request, f"{name} {arguments.get('queue', '')}".rstrip(), self._call_timeout)
 
     async def ask(self, request: Any, name: str, timeout: float = REPLY_TIMEOUT) -> Any:
-        """Like ``call``, but takes one of pika's method objects. ``name`` is for error messages."""
+        """Sends one of pika's method objects and returns the reply. Waits for its turn and raises as ``call`` does.
+        ``name`` is for error messages."""
         try:
             async with asyncio.timeout(timeout):
                 while self._reply is not None:
@@ -260,7 +263,8 @@ class Channel(Receiver):
         self.connection.write([encoded.marshal()])
 
     async def find(self, kind: str, name: str) -> Any:
-        """Declares an exchange or queue passively. If it is missing, returns None, and the channel is closed."""
+        """Declares an exchange or queue passively, and returns RabbitMQ's reply. ``kind`` is "exchange" or "queue".
+        If it is missing, returns None, and the channel is closed."""
         try:
             return await self.call(f"{kind}_declare", **{kind: name}, passive=True)
         except NotFound:
@@ -302,7 +306,9 @@ class Channel(Receiver):
     # Called by the connection
 
     def received(self, method: Any, properties: bytes) -> None:
-        """Handles a method that is neither a delivery nor a publisher confirm."""
+        """Handles a method that is neither a delivery nor a publisher confirm: a returned message with its
+        ``properties``, a cancelled consumer, the broker's closing of the channel, or the reply to the request in
+        flight."""
         if isinstance(method, spec.Basic.Return):
             self.on_return(method, properties)
         elif isinstance(method, spec.Basic.Cancel):

@@ -125,7 +125,8 @@ class Transport:
             return True
 
     def _send(self, data: bytes | bytearray) -> int:
-        """Returns the number of bytes sent. Raises OSError if the connection is dead and nothing was sent."""
+        """Sends as much as the socket takes without blocking, and returns the number of bytes sent. Raises OSError if
+        the connection is dead and nothing was sent."""
         sent = 0
         with memoryview(data) as view:
             while sent < len(view):
@@ -229,7 +230,8 @@ class Decoder:
         self._needed = 0  # how long _rest must be before it is parsed again
 
     def feed(self, data: bytes) -> None:
-        """Decodes bytes read from the socket. Raises Malformed, after which the connection must be closed."""
+        """Decodes bytes read from the socket, calls the callbacks, and keeps an incomplete frame for the next call.
+        Raises Malformed, after which the connection must be closed."""
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
@@ -337,7 +339,8 @@ class Decoder:
             self._on_method(channel, decoded, b"")
 
     def _content(self, channel: int, kind: int, taken: bytes) -> None:
-        """Adds a header or body frame to the channel's incomplete message."""
+        """Adds a header or body frame to the channel's incomplete message. Once the message is complete, queues it
+        for dispatch, or passes it to ``on_method`` if it was returned. Raises Malformed."""
         content = self._contents.get(channel)
         if content is None:
             self._malformed("a content frame that belongs to no message")
